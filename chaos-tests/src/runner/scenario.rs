@@ -251,7 +251,7 @@ mod tests {
         }
         assert_eq!(several("kill-one*20").len(), 20);
         let laptop = named(LAPTOP).map(|laptop| (laptop.faults.len(), laptop.rooted().len()));
-        assert_eq!(laptop, Some((34, 0)));
+        assert_eq!(laptop, Some((35, 0)));
         assert!(named("no-such-thing").is_none());
         // The scenarios of every test run, see `cargo xtask test`.
         let daily = named("smoke+wide+kill-half+kill-minority+pair+triple+growth")
