@@ -60,6 +60,7 @@ export class Link {
   #epoch?: Epoch
   #failures = 0
   #retry?: () => void
+  #hangUp?: () => void
   #reading = new Map<string, number>()
   #isPresent = false
 
@@ -128,7 +129,7 @@ export class Link {
     const cursor = await store.read((rows) => value(rows, 'cursor'))
     const socket = this.#options.connect(`${node.replace(/^http/, 'ws')}/session`)
     socket.binaryType = 'arraybuffer'
-    const late = setTimeout(() => socket.close(), OPEN_WITHIN_MS)
+    const late = setTimeout(() => this.#end(), OPEN_WITHIN_MS)
     return new Promise((resolve) => {
       const session = new Session({ ...account, cursor, epoch: this.#epoch }, randomBits, Date.now())
       let goodbye: Goodbye | undefined
@@ -144,9 +145,12 @@ export class Link {
         if (frame.frame.case === 'goodbye') goodbye = frame.frame.value
         if (this.#session === session) this.#perform(session.receive(frame, Date.now()))
       }
-      socket.onclose = () => {
+      // Nothing may wait for `close`: Node.js sends none after a failed attempt, and none while the other side is silent.
+      socket.onclose = socket.onerror = () => this.#end()
+      this.#hangUp = () => {
         clearTimeout(late)
-        this.#end()
+        socket.onopen = socket.onmessage = socket.onclose = socket.onerror = () => {}
+        socket.close()
         resolve(goodbye)
       }
     })
@@ -201,7 +205,7 @@ export class Link {
           this.#hear(effect.signal)
           break
         case 'ended':
-          this.#socket?.close()
+          this.#end()
           break
       }
     }
@@ -306,7 +310,7 @@ export class Link {
           console.error('Roost cannot store what has come', error)
           this.#report({ is: 'full' })
         }
-        this.#socket?.close()
+        if (this.#session === session) this.#end()
       }
     })
   }
@@ -314,7 +318,8 @@ export class Link {
   #end(): void {
     clearTimeout(this.#timer)
     this.#session = undefined
-    this.#socket?.close()
+    this.#hangUp?.()
+    this.#hangUp = undefined
     this.#socket = undefined
     this.#reading.clear()
     this.#retry?.()
