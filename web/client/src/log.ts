@@ -113,16 +113,12 @@ class Rows {
     return this.#keys.map((key) => [key, this.get(key)])
   }
 
-  /** The keys in a range, in order. */
-  keys({ first, last }: Range): Key[] {
+  /** The keys in a range, in rising order. */
+  keys({ first, last, isBackwards, limit = Infinity }: Range): Key[] {
     const from = first === undefined ? 0 : this.position(first)
-    const keys: Key[] = []
-    for (let at = from; at < this.#keys.length; at++) {
-      const key = this.#keys[at] as Key
-      if (last !== undefined && compare(key, last) > 0) break
-      keys.push(key)
-    }
-    return keys
+    const end = last === undefined ? this.#keys.length : this.position(last)
+    const to = last !== undefined && end < this.#keys.length && compare(this.#keys[end] as Key, last) === 0 ? end + 1 : end
+    return isBackwards ? this.#keys.slice(Math.max(from, to - limit), to) : this.#keys.slice(from, Math.min(to, from + limit))
   }
 
   /** The index of the first key that is not lower. */
@@ -151,8 +147,9 @@ class Transaction implements Writer {
   }
 
   async scan<T extends Table>(table: T, range: Range = {}): Promise<Tables[T][]> {
-    const stored = this.tables.get(table)?.keys(range) ?? []
-    const changed = this.#changed.get(table)?.keys(range) ?? []
+    const changed = this.#changed.get(table)?.keys({ ...range, limit: Infinity }) ?? []
+    // Each change may have deleted a stored row.
+    const stored = this.tables.get(table)?.keys({ ...range, limit: (range.limit ?? Infinity) + changed.length }) ?? []
     const names = new Map([...stored, ...changed].map((key) => [JSON.stringify(key), key]))
     const keys = [...names.values()].sort(compare)
     if (range.isBackwards) keys.reverse()

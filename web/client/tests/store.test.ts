@@ -40,6 +40,11 @@ for (const [kind, open] of Object.entries(stores)) {
     assert.deepEqual(await orders(store, { first: ['b'], last: ['b', Infinity] }), ['b1', 'b2', 'b3', 'b20'])
     const back = { first: ['b'], last: ['b', 19], isBackwards: true, limit: 2 }
     assert.deepEqual(await orders(store, back), ['b3', 'b2'])
+    const rest = await store.write(async (rows) => {
+      for (const order of [1, 2]) rows.delete('messages', ['b', order])
+      return rows.scan('messages', { first: ['b'], last: ['b', 3], limit: 1 })
+    })
+    assert.deepEqual(rest, [message('b', 3)])
     store.close()
   })
 
