@@ -17,7 +17,7 @@ use super::session::{Session, endpoint, endpoints};
 use crate::users::{self, Users};
 
 /// The sessions of one group.
-struct Group {
+struct Members {
     /// `None`: its messages go to each member alone.
     address: Option<String>,
     writer: Session,
@@ -48,7 +48,7 @@ pub(super) async fn open(
         let mut sessions = stream::iter(people.iter())
             .map(|user| Session::open(endpoint(&endpoints, user), user, true))
             .buffered(OPENING_AT_A_TIME);
-        opened.push(Group {
+        opened.push(Members {
             address,
             writer: sessions.try_next().await?.context("a group has members")?,
             others,

@@ -12,7 +12,7 @@ use roost_chaos_tests::witness::{Witness, drained};
 use roost_chaos_tests::workload::{self, Plan};
 use roost_client::Credentials;
 
-use crate::files::{Marks, Place, copy_tree, files, flip_bit, random_bodies};
+use crate::files::{Marks, Piece, copy_tree, files, flip_bit, random_bodies};
 use crate::{ANN, BOB, CAROL, LIMIT};
 
 const BODY_BYTES: usize = 4 << 10;
@@ -545,7 +545,7 @@ async fn renewal(at_leader: bool) -> Result<()> {
             rows.retain(|place| holds_states(&place.file));
             Ok((!rows.is_empty()).then_some(rows))
         });
-        let rows: Vec<Place> = rows.await?;
+        let rows: Vec<Piece> = rows.await?;
         let what = format!("node {victim}: a bit in each of {} places", rows.len());
         stage.lab.fault(what);
         for row in &rows {

@@ -48,7 +48,7 @@ pub(crate) struct Marks {
 
 /// A piece of a body.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct Piece {
     pub(crate) file: PathBuf,
     pub(crate) offset: u64,
     pub(crate) body: usize,
@@ -74,7 +74,7 @@ impl Marks {
     }
 
     /// All matches in a directory and below it, and the bodies that they belong to.
-    pub(crate) fn find(&self, directory: &Path) -> Result<(Vec<Place>, BTreeSet<usize>)> {
+    pub(crate) fn find(&self, directory: &Path) -> Result<(Vec<Piece>, BTreeSet<usize>)> {
         let mut places = Vec::new();
         for file in files(directory)? {
             let bytes = match fs::read(&file) {
@@ -89,7 +89,7 @@ impl Marks {
                 }
                 if let Some(&body) = self.words.get(word) {
                     let (file, offset) = (file.clone(), offset as u64);
-                    places.push(Place { file, offset, body });
+                    places.push(Piece { file, offset, body });
                 }
             }
         }

@@ -225,10 +225,12 @@ fn introduce(args: &Args, record: &Record, cluster: &Cluster) -> io::Result<()> 
     if args.tls {
         ca = format!(" --ca {}", args.data_dir.join(CERTIFICATE).display());
     }
-    let server = match args.base_port == DEFAULT_BASE_PORT {
-        true if is_default_dir => String::new(),
-        true => ca,
-        false => format!(" --server {first}{ca}"),
+    let server = if args.base_port != DEFAULT_BASE_PORT {
+        format!(" --server {first}{ca}")
+    } else if is_default_dir {
+        String::new()
+    } else {
+        ca
     };
     if args.web.is_some() {
         // A browser keeps the data of each address apart.

@@ -193,7 +193,7 @@ fn worker_threads() -> usize {
 /// Prints help or the version if the user asked for them or gave no command. Everything else is a usage error of one line.
 fn usage(error: &clap::Error) -> ExitCode {
     if error.use_stderr() && error.kind() != ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
-        eprintln!("roost: {}", Failure::usage(what_is_wrong(error)));
+        eprintln!("roost: {}", Failure::usage(complaint(error)));
     } else {
         // If printing fails, there is no way left to report it.
         let _ = error.print();
@@ -206,7 +206,7 @@ fn usage(error: &clap::Error) -> ExitCode {
 }
 
 /// The parser's message without the usage text, which is in the help.
-fn what_is_wrong(error: &clap::Error) -> String {
+fn complaint(error: &clap::Error) -> String {
     let text = error.render().to_string();
     let paragraphs = text.trim_start_matches("error: ").split("\n\n");
     let told: Vec<&str> = paragraphs

@@ -289,7 +289,7 @@ fn an_error_is_one_line() {
         ),
     ] {
         let error = Cli::try_parse_from(line.split(' ')).expect_err(line);
-        let failure = Failure::usage(super::what_is_wrong(&error)).to_string();
+        let failure = Failure::usage(super::complaint(&error)).to_string();
         assert!(failure.contains(told), "{failure}");
         assert!(failure.ends_with("; see --help"), "{failure}");
         assert!(!failure.contains("Usage:"), "{failure}");

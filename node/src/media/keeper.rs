@@ -196,11 +196,10 @@ async fn is_here(
 ) -> io::Result<bool> {
     let look = move |blobs: &Blobs| blobs.look(key.0, key.1);
     let stored = on_disk(&media.context().blobs, look).await?;
-    match stored.is_whole || !row.is_whole {
-        true => Ok(true),
-        false if may_fetch => fetch(media, key, row).await,
-        false => Ok(false),
+    if stored.is_whole || !row.is_whole {
+        return Ok(true);
     }
+    Ok(may_fetch && fetch(media, key, row).await?)
 }
 
 /// Copies a file from another node. False if none has it now.

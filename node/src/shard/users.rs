@@ -127,10 +127,12 @@ fn clean(step: &mut Step<'_, '_>, name: &str, user: &mut User) -> Result<Rest, E
     let receipts_gone = receipts::trim(step, name, user)?;
     delivered::advance(step, name, user)?;
     delivered::tell(step, name, user)?;
-    Ok(match receipts_gone && queue::is_settled(user) {
-        true => Rest::Nothing,
+    Ok(if receipts_gone && queue::is_settled(user) {
+        Rest::Nothing
+    } else if receipts_gone && *user == before {
         // This step has changed nothing, so the same step would change nothing again.
-        false if receipts_gone && *user == before => Rest::Blocked,
-        false => Rest::More,
+        Rest::Blocked
+    } else {
+        Rest::More
     })
 }

@@ -40,7 +40,7 @@ pub(super) enum Due {
 }
 
 #[derive(Debug, Default)]
-struct Group {
+struct Order {
     room: Option<Room>,
     /// Everything up to this place has come, as far as it comes at all.
     newest: u64,
@@ -51,7 +51,7 @@ struct Group {
 /// The groups that a client has entered or got messages from.
 #[derive(Debug, Default)]
 pub(super) struct Groups {
-    groups: BTreeMap<String, Group>,
+    groups: BTreeMap<String, Order>,
     /// By group and place, each with the end of its time.
     waiting: BTreeMap<(String, u64), (Instant, Due)>,
 }
@@ -61,7 +61,7 @@ impl Groups {
         self.groups.get(group)?.room
     }
 
-    fn of(&mut self, group: &str) -> &mut Group {
+    fn of(&mut self, group: &str) -> &mut Order {
         self.groups.entry(group.to_owned()).or_default()
     }
 
@@ -142,7 +142,7 @@ impl Groups {
     }
 }
 
-impl Group {
+impl Order {
     /// Whether it is the turn of the group's first waiting message. Entries of the queue come in the order of the group.
     fn is_turn(&self, place: u64, due: &Due, is_behind: bool) -> bool {
         match (self.room, due) {
