@@ -1,33 +1,27 @@
 //! Reads of a shard's state by the layers above, outside apply. Only a leader that has applied the first entry of its
 //! own term may answer clients from them.
-//!
-//! A queue is read through its user's row: entries at or below `done_seq` count as deleted, even while their rows still
-//! exist.
 
 pub(crate) mod answers;
 mod export;
 mod people;
+mod queue;
 
 use bytes::Bytes;
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
-    AccountRow, Applied, Entry, FormerDevice, Job, JobId, Media, OutboxHead, OutboxItem, OutboxRow,
-    ReceiptRow, User,
+    AccountRow, Applied, FormerDevice, Job, JobId, Media, OutboxHead, OutboxItem, OutboxRow, User,
 };
-use roost_proto::v1::{Range, Receipt, Receipts};
 use xxhash_rust::xxh3::Xxh3;
 
 pub(crate) use export::export;
+pub use queue::{OLDEST_QUEUES_MAX, Slice};
 
 use super::entries::entry_bytes;
+use super::numbered;
 use super::receipts::receipt_bytes;
-use super::{delivered, numbered};
 use crate::storage::keys::{self, Home, Key};
 use crate::storage::{Column, Error, Read, Rows, value};
 use crate::types::{DeviceId, ShardId, UserId};
-
-/// How many queues [`Reader::oldest_accepted_ms`] reads.
-pub const OLDEST_QUEUES_MAX: usize = 16;
 
 /// Files in a page of [`Reader::media_page`].
 const PAGE_FILES: usize = 1_024;
@@ -40,20 +34,6 @@ pub type MediaPage = Vec<(String, String, Media)>;
 pub struct Reader<'a> {
     store: &'a dyn Read,
     home: Home,
-}
-
-/// A piece of a queue.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Slice {
-    /// Entries in the order of their seqs.
-    pub entries: Vec<(u64, Entry)>,
-    /// Seqs between the start of the read and `next_seq` that have no entry any more: it has expired, was evicted, or
-    /// every device has acknowledged it.
-    pub skipped: Vec<Range>,
-    /// Where the next read starts. This is the queue's end if there is nothing more.
-    pub next_seq: u64,
-    /// The read stopped at a bound, so there may be more entries.
-    pub is_full: bool,
 }
 
 /// A row that is stored under a user's id, encoded.
@@ -162,101 +142,6 @@ impl<'a> Reader<'a> {
             })
         });
         Ok(rows?.into_iter().flatten().collect())
-    }
-
-    /// Entries of a user's queue from `from_seq` on: at most `entries_max` entries and `bytes_max` bytes
-    /// ([`entry_bytes`]). The first entry is returned whatever its size. A removed or unknown user has no entries.
-    ///
-    /// # Errors
-    /// As [`Reader::applied`].
-    pub fn entries(
-        &self,
-        name: &str,
-        from_seq: u64,
-        entries_max: usize,
-        bytes_max: u64,
-    ) -> Result<Slice, Error> {
-        let mut slice = Slice {
-            next_seq: from_seq.max(1),
-            ..Slice::default()
-        };
-        let Some(user) = self.user(name)?.filter(|user| !user.removed) else {
-            return Ok(slice);
-        };
-        slice.skip_to(user.done_seq + 1);
-        let mut bytes = 0;
-        if slice.next_seq >= user.next_seq || entries_max == 0 {
-            return Ok(slice);
-        }
-        let rest = slice.next_seq..user.next_seq;
-        let key = |seq| Key::Entry(self.home, name, seq);
-        for row in numbered::rows(self.store, rest, key) {
-            let (seq, entry): (u64, Entry) = row?;
-            bytes += entry.envelope.as_ref().map_or(0, entry_bytes);
-            if !slice.entries.is_empty() && bytes > bytes_max {
-                slice.is_full = true;
-                return Ok(slice);
-            }
-            slice.skip_to(seq);
-            slice.next_seq = seq + 1;
-            slice.entries.push((seq, entry));
-            if slice.entries.len() == entries_max {
-                slice.is_full = true;
-                return Ok(slice);
-            }
-        }
-        slice.skip_to(user.next_seq);
-        Ok(slice)
-    }
-
-    /// A user's receipts after a revision, in order: at most `max` receipts and `bytes_max` bytes ([`receipt_bytes`]).
-    /// The first receipt is returned whatever its size.
-    ///
-    /// # Errors
-    /// As [`Reader::applied`].
-    pub fn receipts(
-        &self,
-        name: &str,
-        after_revision: u64,
-        max: usize,
-        bytes_max: u64,
-    ) -> Result<Receipts, Error> {
-        // Most reads find no new receipts, and the user's row alone shows that.
-        let user = self.user(name)?.unwrap_or_default();
-        if user.next_revision <= after_revision.saturating_add(1) {
-            return Ok(Receipts::default());
-        }
-        let mut receipts: Vec<Receipt> = Vec::new();
-        let mut bytes = 0;
-        let revisions = after_revision + 1..user.next_revision;
-        let key = |revision| Key::Receipt(self.home, name, revision);
-        for row in numbered::rows(self.store, revisions, key).take(max) {
-            let (_, row): (u64, ReceiptRow) = row?;
-            let receipt = row.receipt.unwrap_or_default();
-            bytes += receipt_bytes(&receipt);
-            if !receipts.is_empty() && bytes > bytes_max {
-                break;
-            }
-            receipts.push(receipt);
-        }
-        // The user's row is read again after the receipts. So a receipt that is deleted in between counts as missed,
-        // not as never written.
-        let user = self.user(name)?.unwrap_or_default();
-        let settled = user.devices.iter().map(|device| device.receipt_revision);
-        let gone = user.forgotten_revision.max(settled.min().unwrap_or(0));
-        let mut missed_up_to = if after_revision < gone { gone } else { 0 };
-        receipts.retain(|receipt| receipt.revision > missed_up_to);
-        // A recovery has lost receipts between those before and those after `lost_revision`. The ones before it come alone.
-        if after_revision.max(missed_up_to) < user.lost_revision {
-            match receipts.partition_point(|receipt| receipt.revision < user.lost_revision) {
-                0 => missed_up_to = user.lost_revision,
-                before => receipts.truncate(before),
-            }
-        }
-        Ok(Receipts {
-            receipts,
-            missed_up_to,
-        })
     }
 
     /// The outbox rows for a destination from a number on, in order: for at most `max` [queues](queues_of), and `bytes_max` bytes of
@@ -406,23 +291,6 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// When the oldest entry was accepted. To be cheap, this reads only the first entry of the [`OLDEST_QUEUES_MAX`]
-    /// queues that expire first. The result is exact if all messages have the same time to live. A message with a
-    /// longer time to live may be older.
-    ///
-    /// # Errors
-    /// As [`Reader::applied`].
-    pub fn oldest_accepted_ms(&self) -> Result<Option<u64>, Error> {
-        let mut oldest: Option<u64> = None;
-        for user in self.due_expiries(u64::MAX, OLDEST_QUEUES_MAX)? {
-            for (_, entry) in self.entries(user.as_str(), 1, 1, u64::MAX)?.entries {
-                let accepted_ms = entry.accepted_ms;
-                oldest = Some(oldest.map_or(accepted_ms, |known| known.min(accepted_ms)));
-            }
-        }
-        Ok(oldest)
-    }
-
     /// A hash over every row that apply writes. It does not depend on replica, generation or batch sizes, so the same
     /// log gives the same hash on every replica. This reads the whole state. It is for tests and for comparing
     /// replicas.
@@ -455,32 +323,6 @@ impl<'a> Reader<'a> {
     }
 }
 
-impl Slice {
-    /// Removes the copies of messages that this device itself has sent, and adds their seqs to `own`, which holds lower ones.
-    pub fn take_own(&mut self, device: DeviceId, own: &mut Vec<Range>) {
-        self.entries.retain(|(seq, entry)| {
-            let envelope = entry.envelope.as_ref();
-            let is_own =
-                envelope.is_some_and(|sent| !sent.to.is_empty() && sent.device == device.0);
-            if is_own {
-                delivered::extend(own, *seq);
-            }
-            !is_own
-        });
-    }
-
-    fn skip_to(&mut self, seq: u64) {
-        if seq > self.next_seq {
-            self.skipped.push(Range {
-                first: self.next_seq,
-                last: seq - 1,
-            });
-            self.next_seq = seq;
-        }
-    }
-}
-
-/// The bytes that an item of an outbox counts for on its way.
 /// How many queues an outbox item changes. A message of a group changes one for each member, and takes as long.
 #[must_use]
 pub fn queues_of(item: &OutboxItem) -> usize {
@@ -490,6 +332,7 @@ pub fn queues_of(item: &OutboxItem) -> usize {
     }
 }
 
+/// The bytes that an item of an outbox counts for on its way.
 fn item_bytes(item: &OutboxItem) -> u64 {
     match &item.content {
         Some(Content::Receipt(receipt)) => receipt_bytes(receipt),
