@@ -76,6 +76,7 @@ impl Accounts {
         let request = RequestPinRequest {
             phone: phone.to_owned(),
             secret: secret.clone(),
+            country: String::new(),
         };
         let call = async |mut client: Stub| client.request_pin(request.clone()).await;
         let answer = self.ask(&call).await?;

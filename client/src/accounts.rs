@@ -79,6 +79,7 @@ impl Accounts {
         let request = RequestPinRequest {
             phone: phone.to_owned(),
             secret: secret.clone(),
+            country: String::new(),
         };
         let call = async |mut client: Stub, request| client.request_pin(request).await;
         let sent = self.calls.call(Stub::new, request, call).await?;
@@ -288,7 +289,10 @@ impl OwnAccount {
     /// # Errors
     /// When the user has looked up too many numbers, or the call fails.
     pub async fn find_contacts(&self, phones: Vec<String>) -> Result<Vec<FoundContact>, Error> {
-        let request = FindContactsRequest { phones };
+        let request = FindContactsRequest {
+            phones,
+            country: String::new(),
+        };
         let call = async |mut client: Stub, request| client.find_contacts(request).await;
         Ok(self.calls.call(Stub::new, request, call).await?.contacts)
     }

@@ -67,15 +67,17 @@ impl OwnAccount {
         let name = short(&clean_name(&name));
         let kind = preview::media_type(path);
         let mut preview = preview::of(path).await;
-        if preview.is_empty() && (kind.starts_with("image/") || kind.starts_with("video/")) {
-            preview = preview::placeholder(&digest);
+        if preview.jpeg.is_empty() && (kind.starts_with("image/") || kind.starts_with("video/")) {
+            preview.jpeg = preview::placeholder(&digest);
         }
         let mut file = File {
             name,
             r#type: kind.to_owned(),
             size,
             digest: digest.into(),
-            preview: preview.into(),
+            preview: preview.jpeg.into(),
+            width: preview.width,
+            height: preview.height,
             ..File::default()
         };
         let digits: String = file

@@ -309,6 +309,13 @@ pub fn notice_text(envelope: &v1::Envelope) -> String {
         }
         Ok(Some(About::GroupChanged(changed))) => group_text(&changed),
         Ok(Some(About::LockChanged(changed))) => lock_text(&changed),
+        Ok(Some(About::Read(read))) => {
+            let device = envelope.device;
+            format!(
+                "your device {device} has read the messages of {}",
+                read.from
+            )
+        }
         Ok(Some(About::Undelivered(it))) => {
             let (members, group) = (it.members.join(", "), &it.group);
             format!(

@@ -31,14 +31,23 @@ pub(crate) fn media_type(path: &Path) -> &'static str {
     }
 }
 
-/// A preview as a JPEG picture; empty if the file is no picture that can be read.
-pub(crate) async fn of(path: &Path) -> Vec<u8> {
+/// A small picture of a large one.
+#[derive(Default)]
+pub(crate) struct Preview {
+    pub(crate) jpeg: Vec<u8>,
+    /// The size of the large picture when it is upright, in pixels.
+    pub(crate) width: u32,
+    pub(crate) height: u32,
+}
+
+/// The preview is empty if the file is no picture that can be read.
+pub(crate) async fn of(path: &Path) -> Preview {
     let path = path.to_owned();
     let made = tokio::task::spawn_blocking(move || make(&path)).await;
     made.ok().and_then(Result::ok).unwrap_or_default()
 }
 
-fn make(path: &Path) -> Result<Vec<u8>, ImageError> {
+fn make(path: &Path) -> Result<Preview, ImageError> {
     let mut reader = ImageReader::open(path)?.with_guessed_format()?;
     let mut limits = Limits::default();
     limits.max_image_width = Some(SIDE_MAX);
@@ -51,7 +60,11 @@ fn make(path: &Path) -> Result<Vec<u8>, ImageError> {
     let orientation = decoder.orientation()?;
     let mut picture = DynamicImage::from_decoder(decoder)?;
     picture.apply_orientation(orientation);
-    encode(&picture.thumbnail(PIXELS_MAX, PIXELS_MAX).into_rgb8())
+    Ok(Preview {
+        jpeg: encode(&picture.thumbnail(PIXELS_MAX, PIXELS_MAX).into_rgb8())?,
+        width: picture.width(),
+        height: picture.height(),
+    })
 }
 
 fn encode(picture: &RgbImage) -> Result<Vec<u8>, ImageError> {
@@ -105,6 +118,8 @@ mod tests {
         let has_exif = |bytes: &[u8]| bytes.windows(4).any(|four| four == b"Exif");
         assert!(has_exif(&std::fs::read(path).unwrap()));
         let preview = of(Path::new(path)).await;
+        assert!(preview.width > preview.height);
+        let preview = preview.jpeg;
         assert!(!has_exif(&preview) && preview.len() < 20_000);
         let preview = image::load_from_memory(&preview).unwrap();
         assert_eq!((preview.width(), preview.height()), (256, 171));
@@ -127,10 +142,12 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("picture.png");
         DynamicImage::new_rgb8(1000, 500).save(&path).unwrap();
-        let preview = image::load_from_memory(&of(&path).await).unwrap();
+        let preview = of(&path).await;
+        assert_eq!((preview.width, preview.height), (1000, 500));
+        let preview = image::load_from_memory(&preview.jpeg).unwrap();
         assert_eq!((preview.width(), preview.height()), (256, 128));
         std::fs::write(&path, "text").unwrap();
-        assert!(of(&path).await.is_empty());
+        assert!(of(&path).await.jpeg.is_empty());
         let placeholder = image::load_from_memory(&placeholder(&[7; 32])).unwrap();
         assert_eq!(placeholder.width(), PLACEHOLDER_PIXELS);
     }

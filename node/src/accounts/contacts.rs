@@ -1,16 +1,18 @@
 //! What a device may read and change about its user's contacts, and what people see of each other.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _};
 use roost_client::clean_name;
 use roost_proto::accounts::{
-    ContactList, FindContactsRequest, FoundContact, FoundContacts, Profile, SetContactRequest,
-    SubscribeRequest,
+    ContactList, FindContactsRequest, FoundContact, FoundContacts, Profile, Profiles,
+    SetContactRequest, SubscribeRequest,
 };
 use roost_proto::peer::{FindUsers, ReadContacts, ReadProfile, shard_request, shard_response};
 use roost_proto::storage::{Access, LookUp, SetContact, SetProfile, Subscribe, command};
 use roost_proto::v1::{Error, News, Subscription};
+use tokio::time::timeout;
 
 use super::limits::PROFILES;
 use super::published::PROFILE;
@@ -22,6 +24,14 @@ use crate::types::{ShardId, UserId};
 const PHONES_MAX: usize = 1000;
 /// Shards that are asked for them at the same time.
 const ASKED_AT_ONCE: usize = 64;
+/// Profiles that are read in one call.
+const PROFILES_MAX: usize = 100;
+/// Profiles that are asked for at the same time.
+const PROFILES_AT_ONCE: usize = 25;
+/// How long a call for several profiles waits for one of them.
+const PROFILES_WITHIN: Duration = Duration::from_secs(2);
+/// Bytes of pictures after which an answer takes no further profile. gRPC clients refuse more than 4 MiB by default.
+const PICTURES_BYTES_MAX: usize = 2 << 20;
 /// Bytes of a person's name.
 const NAME_BYTES_MAX: usize = 128;
 /// Groups that one contact is in.
@@ -106,7 +116,7 @@ impl Accounts {
     /// Which of these phone numbers have an account. Invalid numbers have none.
     ///
     /// # Errors
-    /// `INVALID` for too many numbers; `TOO_MANY_REQUESTS` after too many in the last hours; `UNAVAILABLE` if a shard does not answer.
+    /// `INVALID` for too many numbers or an unknown country; `TOO_MANY_REQUESTS` after too many in the last hours; `UNAVAILABLE` if a shard does not answer.
     pub async fn find_contacts(
         &self,
         by: &Identity,
@@ -115,11 +125,12 @@ impl Accounts {
         if request.phones.len() > PHONES_MAX {
             return Err(invalid("at most 1,000 phone numbers are looked up at once"));
         }
+        let country = phone::country(&request.country)?.or_else(|| phone::country_of(&by.user));
         self.count_lookups(by, request.phones.len()).await?;
         let mut phones = Vec::new();
         let mut asked: BTreeMap<ShardId, BTreeSet<String>> = BTreeMap::new();
         for phone in request.phones {
-            if let Some(user) = phone::parse(&phone) {
+            if let Some(user) = phone::parse(&phone, country) {
                 let users = asked.entry(self.router.shard_of(&user)).or_default();
                 users.insert(user.to_string());
                 phones.push((phone, user));
@@ -159,11 +170,44 @@ impl Accounts {
     pub async fn get_profile(&self, by: &Identity, user: &str) -> Result<Profile, Error> {
         let user = UserId::parse(user).map_err(invalid)?;
         self.count_reading(by).await?;
+        self.read_profile(by, &user).await
+    }
+
+    /// The profiles of several users. A user whose shard does not answer within [`PROFILES_WITHIN`] is left out, so that one shard holds
+    /// up no other. So are the rest when the answer has [`PICTURES_BYTES_MAX`].
+    ///
+    /// # Errors
+    /// `INVALID`; `TOO_MANY_REQUESTS` after too many profiles.
+    pub async fn get_profiles(&self, by: &Identity, users: &[String]) -> Result<Profiles, Error> {
+        if users.len() > PROFILES_MAX {
+            return Err(invalid("at most 100 profiles are read at once"));
+        }
+        let users = users.iter().map(|user| UserId::parse(user));
+        let users: Vec<UserId> = users.collect::<Result<_, _>>().map_err(invalid)?;
+        PROFILES.count(&self.router, by, users.len()).await?;
+        let answers = stream::iter(users).map(|user| async move {
+            let profile = timeout(PROFILES_WITHIN, self.read_profile(by, &user)).await;
+            (user, profile)
+        });
+        let mut answers = answers.buffer_unordered(PROFILES_AT_ONCE);
+        let (mut found, mut bytes) = (Profiles::default(), 0);
+        while bytes < PICTURES_BYTES_MAX
+            && let Some((user, profile)) = answers.next().await
+        {
+            if let Ok(Ok(profile)) = profile {
+                bytes += profile.picture.len();
+                found.profiles.insert(user.to_string(), profile);
+            }
+        }
+        Ok(found)
+    }
+
+    async fn read_profile(&self, by: &Identity, user: &UserId) -> Result<Profile, Error> {
         let request = shard_request::Request::ReadProfile(ReadProfile {
             user: user.to_string(),
             by: by.user.to_string(),
         });
-        match self.ask(&user, request).await? {
+        match self.ask(user, request).await? {
             shard_response::Response::Profile(profile) => Ok(profile),
             _ => Err(unexpected()),
         }
@@ -174,7 +218,7 @@ impl Accounts {
     /// # Errors
     /// `TOO_MANY_REQUESTS` after too many questions.
     pub(crate) async fn count_reading(&self, by: &Identity) -> Result<(), Error> {
-        PROFILES.count(&self.router, by).await
+        PROFILES.count(&self.router, by, 1).await
     }
 
     /// Counts phone numbers of which a user is about to learn whether they have an account.

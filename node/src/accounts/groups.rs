@@ -6,7 +6,8 @@ use roost_proto::accounts::{
     GroupTicks, JoinGroupRequest,
 };
 use roost_proto::peer::{ReadGroup, ReadGroupTicks, ReadGroups, shard_request, shard_response};
-use roost_proto::storage::{ChangeGroup, command};
+use roost_proto::storage::change_group::Action;
+use roost_proto::storage::{ChangeGroup, GroupEdit, command};
 use roost_proto::v1::{Code, Error};
 
 use super::contacts::check_picture;
@@ -38,16 +39,12 @@ impl Accounts {
         }
         let group = parse(&request.group)?;
         self.count_lookups(by, request.members.len()).await?;
-        let create = ChangeGroup {
-            group: request.group.clone(),
-            by: by.user.to_string(),
-            creates: true,
+        let edit = GroupEdit {
             name,
             add: parsed(&request.members)?,
-            ..ChangeGroup::default()
+            ..GroupEdit::default()
         };
-        self.change(&group, command::Command::ChangeGroup(create))
-            .await?;
+        self.act(by, &group, Action::Create(edit)).await?;
         let created = self.group(by, &request.group).await;
         created.map_err(|error| match error.code() {
             Code::NotFound => refusal::last(Code::AlreadyExists, "another group has this address"),
@@ -73,20 +70,15 @@ impl Accounts {
         if !request.add.is_empty() {
             self.count_lookups(by, request.add.len()).await?;
         }
-        let change = ChangeGroup {
-            group: request.group,
-            by: by.user.to_string(),
-            creates: false,
+        let edit = GroupEdit {
             name,
             add: parsed(&request.add)?,
             remove: parsed(&request.remove)?,
             roles: request.roles,
             only_admins_post: request.only_admins_post,
             picture: request.picture,
-            ..ChangeGroup::default()
         };
-        self.change(&group, command::Command::ChangeGroup(change))
-            .await
+        self.act(by, &group, Action::Edit(edit)).await
     }
 
     /// Makes a code with which anybody may join a group. Only its hash is kept.
@@ -100,14 +92,8 @@ impl Accounts {
     ) -> Result<GroupInvite, Error> {
         let id = parse(group)?;
         let code = draw_text(INVITE_LETTERS);
-        let change = ChangeGroup {
-            group: group.to_owned(),
-            by: by.user.to_string(),
-            invite_hash: self.secret().code_hash(group, &code).to_vec().into(),
-            ..ChangeGroup::default()
-        };
-        self.change(&id, command::Command::ChangeGroup(change))
-            .await?;
+        let hash = self.secret().code_hash(group, &code).to_vec();
+        self.act(by, &id, Action::Invite(hash.into())).await?;
         Ok(GroupInvite { code })
     }
 
@@ -122,15 +108,18 @@ impl Accounts {
     ) -> Result<Group, Error> {
         let JoinGroupRequest { group, code } = request;
         let id = parse(&group)?;
-        let join = ChangeGroup {
-            join_hash: self.secret().code_hash(&group, &code).to_vec().into(),
-            group: group.clone(),
-            by: by.user.to_string(),
-            ..ChangeGroup::default()
-        };
-        self.change(&id, command::Command::ChangeGroup(join))
-            .await?;
+        let hash = self.secret().code_hash(&group, &code).to_vec();
+        self.act(by, &id, Action::Join(hash.into())).await?;
         self.group(by, &group).await
+    }
+
+    async fn act(&self, by: &Identity, group: &UserId, action: Action) -> Result<(), Error> {
+        let change = command::Command::ChangeGroup(ChangeGroup {
+            group: group.to_string(),
+            by: by.user.to_string(),
+            action: Some(action),
+        });
+        self.change(group, change).await
     }
 
     /// A group with its members.

@@ -106,15 +106,20 @@ pub(super) struct UserLimit {
 }
 
 impl UserLimit {
-    /// Counts a call before it is carried out.
+    /// Counts calls before they are carried out.
     ///
     /// # Errors
     /// `TOO_MANY_REQUESTS`, and nothing is counted. `UNAVAILABLE` if the user's shard does not answer.
-    pub(super) async fn count(&self, router: &Router, by: &Identity) -> Result<(), Error> {
+    pub(super) async fn count(
+        &self,
+        router: &Router,
+        by: &Identity,
+        calls: usize,
+    ) -> Result<(), Error> {
         let spend = Spend {
             who: user_hash(by.user.as_str()),
             limited: self.limited.into(),
-            cost_us: self.quota.each.as_micros() as u64,
+            cost_us: self.quota.each.as_micros() as u64 * calls as u64,
             burst_us: self.quota.burst.as_micros() as u64,
             has_happened: false,
         };

@@ -161,7 +161,7 @@ impl Accounts {
     /// # Errors
     /// `TOO_MANY_REQUESTS` after too many calls of this user.
     pub async fn count_change(&self, by: &Identity) -> Result<(), Error> {
-        CHANGES.count(&self.router, by).await
+        CHANGES.count(&self.router, by, 1).await
     }
 }
 

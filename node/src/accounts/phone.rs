@@ -1,22 +1,45 @@
 //! Phone numbers as people write them.
 
+use phonenumber::country::Id as Country;
 use phonenumber::metadata::DATABASE;
+use roost_proto::v1::Error;
 
+use super::invalid;
 use crate::types::UserId;
 
-/// Reads a number with its country's calling code, and returns it in the form of user ids (E.164). Returns `None` if the
-/// country has no numbers of this form. A number that is not assigned is accepted: this program's list of assigned numbers
-/// may be older than the number.
-pub(super) fn parse(text: &str) -> Option<UserId> {
+/// Reads two letters of ISO 3166-1. The empty text is no country.
+pub(super) fn country(letters: &str) -> Result<Option<Country>, Error> {
+    if letters.is_empty() {
+        return Ok(None);
+    }
+    let country = letters.to_ascii_uppercase().parse();
+    let unknown = |_| invalid("a country is two letters of ISO 3166-1, like DE");
+    country.map(Some).map_err(unknown)
+}
+
+/// The main country with the calling code of a user's number. Countries that share a code, such as 1, write numbers in the same way.
+pub(super) fn country_of(user: &UserId) -> Option<Country> {
+    let digits = user.as_str().strip_prefix('+')?;
+    // No calling code is the beginning of another one.
+    let mut codes = (1..=3).filter_map(|length| digits.get(..length)?.parse().ok());
+    let countries = codes.find_map(|code| DATABASE.by_code(&code))?;
+    let main = countries.iter().find(|it| it.is_main_country_for_code());
+    main.or(countries.first())?.id().parse().ok()
+}
+
+/// Reads a number with its calling code, or as it is dialled in `country`, and returns it in the form of user ids (E.164). Returns
+/// `None` if its country has no numbers of this form. A number that is not assigned is accepted: this program's list of assigned
+/// numbers may be older than the number.
+pub(super) fn parse(text: &str, country: Option<Country>) -> Option<UserId> {
     // Copied numbers contain invisible characters, such as marks for the direction of text. These and spaces are ignored.
     let is_kept = |letter: &char| letter.is_ascii() || letter.is_alphanumeric();
     let text: String = text.chars().filter(is_kept).collect();
     let text = text.trim();
-    // Without the sign, the parser would take a number without a country for one of country 0.
-    let number = text
-        .starts_with('+')
-        .then(|| phonenumber::parse(None, text))?
-        .ok()?;
+    let number = if text.starts_with('+') {
+        phonenumber::parse(None, text).ok()?
+    } else {
+        phonenumber::parse(Some(country?), text).ok()?
+    };
     let code = number.country().code();
     let national = one_form(code, number.national().to_string());
     if number.extension().is_some() || !is_well_formed(code, &national) {
@@ -50,7 +73,7 @@ mod tests {
     use super::*;
 
     fn user(text: &str) -> Option<String> {
-        parse(text).map(|user| user.to_string())
+        parse(text, None).map(|user| user.to_string())
     }
 
     #[test]
@@ -74,6 +97,31 @@ mod tests {
         ] {
             assert_eq!(user(text).as_deref(), Some(wanted), "{text}");
         }
+    }
+
+    #[test]
+    fn a_number_may_be_written_as_it_is_dialled_at_home() {
+        for (text, letters, wanted) in [
+            ("0151 0000 0001", "DE", "+4915100000001"),
+            ("151/00000001", "de", "+4915100000001"),
+            ("001 202 555 0100", "DE", "+12025550100"),
+            ("+1 202 555 0100", "DE", "+12025550100"),
+            ("(202) 555-0100", "US", "+12025550100"),
+            ("06 1234 5678", "IT", "+390612345678"),
+            ("07400 123456", "GB", "+447400123456"),
+        ] {
+            let user = parse(text, country(letters).ok().flatten());
+            assert_eq!(user.as_ref().map(UserId::as_str), Some(wanted), "{text}");
+        }
+        assert!(country("Germany").is_err());
+    }
+
+    #[test]
+    fn a_user_is_at_home_in_the_country_of_its_number() {
+        let home = |user| UserId::parse(user).ok().as_ref().and_then(country_of);
+        assert_eq!(home("+4915100000001"), Some(Country::DE));
+        assert_eq!(home("+12025550100"), Some(Country::US));
+        assert_eq!(home("billing"), None);
     }
 
     #[test]

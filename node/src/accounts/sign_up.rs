@@ -40,7 +40,7 @@ impl Accounts {
             let why = "this server sends no PINs; its administrator adds accounts";
             return Err(refusal::last(Code::NoSignUp, why));
         }
-        let phone = phone::parse(&request.phone)
+        let phone = phone::parse(&request.phone, phone::country(&request.country)?)
             .ok_or_else(|| invalid("not a phone number with country code, like +4915112345678"))?;
         if !self.sms.allows(phone.as_str()) {
             let why = "this server sends no PINs to this country";

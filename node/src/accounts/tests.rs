@@ -58,8 +58,9 @@ async fn the_shard_gets_no_pin() {
     let connection = Connection::default();
     let secret = bytes::Bytes::from_static(&[5; 32]);
     let request = RequestPinRequest {
-        phone: "+49 151 0000 0001".to_owned(),
+        phone: "0151 0000 0001".to_owned(),
         secret: secret.clone(),
+        country: "DE".to_owned(),
     };
     let requested = accounts.request_pin(&connection, request).await.unwrap();
     assert_eq!(requested.user, ANN);
@@ -108,6 +109,7 @@ async fn only_some_countries_sign_up() {
         let request = RequestPinRequest {
             phone: phone.to_owned(),
             secret: vec![5; 32].into(),
+            country: String::new(),
         };
         let requested = accounts.request_pin(&connection, request);
         requested.await.map_err(|error| error.code()).err()

@@ -7,14 +7,14 @@ use roost_proto::accounts::{
     AddPasswordDeviceRequest, BlockedList, ChangeGroupRequest, ChangeGroupResponse, ContactList,
     CreateGroupInviteRequest, CreateGroupRequest, CreateLinkCodeRequest, DeleteAccountRequest,
     DeleteAccountResponse, DeviceList, FindContactsRequest, FoundContacts, GetGroupRequest,
-    GetGroupTicksRequest, GetProfileRequest, Group, GroupInvite, GroupList, GroupTicks,
-    JoinGroupRequest, LinkCode, LinkDeviceRequest, ListBlockedRequest, ListContactsRequest,
-    ListDevicesRequest, ListGroupsRequest, PasswordDevice, Profile, Registration,
-    RemoveDeviceRequest, RemoveDeviceResponse, RenameDeviceRequest, RenameDeviceResponse,
-    RequestPinRequest, RequestPinResponse, SetBlockedRequest, SetBlockedResponse,
-    SetContactRequest, SetContactResponse, SetProfileResponse, SetPushTargetRequest,
-    SetPushTargetResponse, SetRegistrationLockRequest, SetRegistrationLockResponse,
-    SubscribeRequest, SubscribeResponse, VerifyPinRequest,
+    GetGroupTicksRequest, GetProfileRequest, GetProfilesRequest, Group, GroupInvite, GroupList,
+    GroupTicks, JoinGroupRequest, LinkCode, LinkDeviceRequest, ListBlockedRequest,
+    ListContactsRequest, ListDevicesRequest, ListGroupsRequest, PasswordDevice, Profile, Profiles,
+    Registration, RemoveDeviceRequest, RemoveDeviceResponse, RenameDeviceRequest,
+    RenameDeviceResponse, RequestPinRequest, RequestPinResponse, SetBlockedRequest,
+    SetBlockedResponse, SetContactRequest, SetContactResponse, SetProfileResponse,
+    SetPushTargetRequest, SetPushTargetResponse, SetRegistrationLockRequest,
+    SetRegistrationLockResponse, SubscribeRequest, SubscribeResponse, VerifyPinRequest,
 };
 use roost_proto::v1::{self, Code};
 use tonic::metadata::MetadataMap;
@@ -222,6 +222,14 @@ impl Accounts for AccountsService {
     ) -> Result<Response<Profile>, Status> {
         let (accounts, by, request) = self.device(request).await?;
         answer(accounts.get_profile(&by, &request.user).await)
+    }
+
+    async fn get_profiles(
+        &self,
+        request: Request<GetProfilesRequest>,
+    ) -> Result<Response<Profiles>, Status> {
+        let (accounts, by, request) = self.device(request).await?;
+        answer(accounts.get_profiles(&by, &request.users).await)
     }
 
     async fn set_profile(

@@ -5,6 +5,7 @@
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use futures::future::BoxFuture;
 use roost_proto::storage::{self, Outcome, command, outcome};
@@ -273,6 +274,7 @@ async fn read(context: &SessionContext, mark: ReadMark) -> ReadAnswer {
         from: mark.from.clone(),
         up_to: mark.up_to,
         place: mark.place,
+        copies: context.has_other_devices.load(Ordering::Relaxed),
     });
     let error = match context.propose(encode_lingering(command)).await {
         Ok(Outcome {

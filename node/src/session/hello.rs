@@ -77,7 +77,9 @@ async fn welcome(
         None => committed,
     };
     let purpose = Purpose {
-        attach: hello.attach.map(|attach| start(&attach, cursor, epoch)),
+        attach: hello
+            .attach
+            .map(|attach| start(&attach, cursor, epoch, connection.is_page)),
         watch: hello.watch,
     };
     let welcome = Welcome {
@@ -138,7 +140,12 @@ async fn claim(
     }
 }
 
-fn start(attach: &roost_proto::v1::Attach, cursor: Cursor, epoch: Epoch) -> super::receive::Start {
+fn start(
+    attach: &roost_proto::v1::Attach,
+    cursor: Cursor,
+    epoch: Epoch,
+    is_page: bool,
+) -> super::receive::Start {
     let bounded = |purpose: u64, most: u64| {
         if purpose == 0 {
             most
@@ -157,6 +164,7 @@ fn start(attach: &roost_proto::v1::Attach, cursor: Cursor, epoch: Epoch) -> supe
         epoch,
         client: attach.client.unwrap_or(epoch),
         on_first_frame: attach.on_first_frame,
+        is_page,
     }
 }
 

@@ -12,6 +12,7 @@ use roost_proto::peer::{AttachRequest, AttachResponse, Push, SignalRequest, push
 use roost_proto::v1::{
     AckAnswer, Code, Cursor, Entries, Epoch, Error, Watching, server_frame::Frame,
 };
+use tokio::time::{Instant, timeout_at};
 
 use super::{HELLO_TIMEOUT, SessionContext, refusal};
 use crate::faults::NO_LEADER_MAX;
@@ -26,6 +27,10 @@ const RETRY: Duration = Duration::from_millis(200);
 /// Maximum number of receipts, signals, and pushes that only name expired entries, on their way to a session. Their room is granted
 /// again when they are passed on, so they come as fast as the client reads.
 const WINDOW_NOTICES: u32 = 1024;
+
+/// A page that holds entries and acknowledges none for this long loses its session, with `SLOW_CONSUMER`. A frozen tab answers pings and
+/// takes nothing, and only a device without a session is woken through its push service.
+const PAGE_ACKS_WITHIN: Duration = Duration::from_secs(30);
 
 /// What a session does besides sending.
 pub(super) struct Purpose {
@@ -45,6 +50,8 @@ pub(super) struct Start {
     pub(super) client: Epoch,
     /// Attach only after the client has sent a frame. Before that, the client may have disconnected and connected elsewhere.
     pub(super) on_first_frame: bool,
+    /// The client is a page in a browser, and must acknowledge within [`PAGE_ACKS_WITHIN`].
+    pub(super) is_page: bool,
 }
 
 /// What the session does next with its client.
@@ -78,6 +85,8 @@ struct Window {
     handed_seq: u64,
     unacknowledged: VecDeque<(u64, u64)>,
     bytes: u64,
+    /// When the client has last acknowledged an entry, or was handed the first one after it had acknowledged all.
+    waits_since: Instant,
 }
 
 impl Receive {
@@ -174,7 +183,14 @@ impl Receive {
                     }
                 }
                 Source::Attached(attached) => {
-                    let push = attached.next().await;
+                    let push = match self.window.as_ref().and_then(Window::ack_due) {
+                        Some(due) => Box::pin(timeout_at(due, attached.next())).await,
+                        None => Ok(attached.next().await),
+                    };
+                    let Ok(push) = push else {
+                        let why = "the page has acknowledged no entry for 30 s";
+                        return Event::Over(refusal::retryable(Code::SlowConsumer, why, 0));
+                    };
                     if let Some(received) = self.on_push(push) {
                         return received;
                     }
@@ -296,7 +312,14 @@ impl Window {
             start,
             unacknowledged: VecDeque::new(),
             bytes: 0,
+            waits_since: Instant::now(),
         }
+    }
+
+    /// When a page must have acknowledged an entry. `None` if it holds none, and for other clients.
+    fn ack_due(&self) -> Option<Instant> {
+        let waits = self.start.is_page && !self.unacknowledged.is_empty();
+        waits.then(|| self.waits_since + PAGE_ACKS_WITHIN)
     }
 
     /// Room is granted in quarters of the window, not entry by entry. The leader can use the other quarters meanwhile.
@@ -328,6 +351,9 @@ impl Window {
     }
 
     fn hand(&mut self, entries: &Entries) {
+        if self.unacknowledged.is_empty() {
+            self.waits_since = Instant::now();
+        }
         for entry in &entries.entries {
             let bytes = body_bytes(entry) as u64;
             self.unacknowledged.push_back((entry.seq, bytes));
@@ -353,6 +379,9 @@ impl Window {
             self.unacknowledged.pop_front();
         }
         self.bytes -= freed;
+        if entries > 0 {
+            self.waits_since = Instant::now();
+        }
         metrics::WINDOW_ENTRIES
             .handle()
             .decrement(f64::from(entries));

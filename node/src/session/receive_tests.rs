@@ -45,6 +45,7 @@ fn receive_within(
                 ..Epoch::default()
             },
             on_first_frame,
+            is_page: false,
         }),
         watch: false,
     };
@@ -305,4 +306,36 @@ async fn a_session_that_only_sends_hears_that_its_device_was_removed() {
         Event::Frame(frame) => panic!("unexpected {frame:?}"),
         Event::Signal(signal) => panic!("unexpected {signal:?}"),
     }
+}
+
+/// Goal: a frozen tab does not keep its session, while a slow page and other clients do.
+#[tokio::test(start_paused = true)]
+async fn a_page_that_acknowledges_nothing_loses_its_session() {
+    let script = attaching();
+    let mut receive = attached(&script).await;
+    let end_within = async |receive: &mut Receive, seconds| match tokio::time::timeout(
+        Duration::from_secs(seconds),
+        receive.next(),
+    )
+    .await
+    {
+        Ok(Event::Over(error)) => Some((error.code(), error.retryable)),
+        Ok(_) => panic!("nothing was pushed"),
+        Err(_) => None,
+    };
+    assert_eq!(end_within(&mut receive, 100).await, None, "no page");
+
+    receive.window.as_mut().unwrap().start.is_page = true;
+    assert!(receive.on_ack(Some(cursor(1))).is_ok());
+    assert_eq!(end_within(&mut receive, 29).await, None);
+    assert!(receive.on_ack(Some(cursor(3))).is_ok());
+    assert_eq!(end_within(&mut receive, 100).await, None, "it holds none");
+
+    let (_, pushes) = script.newest_attachment();
+    pushes.unbounded_send(entries(4..=4)).unwrap();
+    assert!(matches!(receive.next().await, Event::Frame(_)));
+    assert_eq!(end_within(&mut receive, 29).await, None);
+    assert!(receive.on_ack(Some(cursor(3))).is_ok(), "a repetition");
+    let ended = end_within(&mut receive, 2).await;
+    assert_eq!(ended, Some((Code::SlowConsumer, true)));
 }

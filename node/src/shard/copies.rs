@@ -4,13 +4,15 @@
 //! A copy comes through the outbox of the recipient's shard ([`outbox`](super::outbox)). The device that has sent the message
 //! does not get it: reads leave the entry out ([`Slice::take_own`](super::read::Slice::take_own)), and it is deleted when all
 //! other devices have acknowledged it ([`queue`](super::queue)).
+//!
+//! A read mark reaches the other devices as a notice that is addressed like a copy, so the same rules hold for it.
 
-use roost_proto::storage::{MessageCopy, User};
-use roost_proto::v1::Envelope;
+use roost_proto::storage::{MessageCopy, Outcome, Read, User};
+use roost_proto::v1::{Envelope, ReadNotice, notice};
 
 use super::room::{self, Vacancy};
 use super::step::Step;
-use super::{entries, media, withdrawals};
+use super::{entries, media, notices, read_marks, withdrawals};
 use crate::storage::Error;
 
 /// Adds a copy to the queue of its sender. A copy that finds no room is dropped and counted. False if the sender's account or
@@ -32,6 +34,43 @@ pub(super) fn take(step: &mut Step<'_, '_>, name: &str, copy: &MessageCopy) -> R
     }
     step.txn.put_user(name, user);
     Ok(true)
+}
+
+/// Sets a read mark, and tells the user's other devices if the mark has moved.
+pub(super) fn read(step: &mut Step<'_, '_>, read: &Read) -> Result<Outcome, Error> {
+    if !read.copies {
+        return read_marks::read(step, read);
+    }
+    let before = read_marks::mark(step, read)?;
+    let outcome = read_marks::read(step, read)?;
+    if read_marks::mark(step, read)? > before {
+        tell_read(step, read)?;
+    }
+    Ok(outcome)
+}
+
+/// The notice is dropped if the queue is more than half full: it must never take the room of a message.
+fn tell_read(step: &mut Step<'_, '_>, read: &Read) -> Result<(), Error> {
+    let Some((mut user, _)) = step.device(&read.user, read.device)? else {
+        return Ok(());
+    };
+    let notice = notice::Notice::Read(ReadNotice {
+        from: read.from.clone(),
+        up_to: read.up_to,
+    });
+    let envelope = Envelope {
+        from: read.user.clone(),
+        device: read.device,
+        to: read.from.clone(),
+        ..notices::envelope(step, notice)
+    };
+    if user.devices.len() > 1 && room::is_half_free(step, &user, entries::entry_bytes(&envelope)) {
+        let ttl_ms = notices::TTL_MS;
+        let seq = entries::append(step, &read.user, &mut user, envelope, ttl_ms, false)?;
+        count_as_delivered(&mut user, seq);
+        step.txn.put_user(&read.user, user);
+    }
+    Ok(())
 }
 
 /// Adds the copy to the queue, if there is room. The caller stores `user`.

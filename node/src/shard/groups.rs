@@ -6,19 +6,21 @@
 //! others hear of new members when all shards have answered, or after [`NEWS_MS`]. Nobody hears of users who do not join. So the work
 //! grows with the number of members, whoever they are.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use roost_proto::accounts::Profile;
+use roost_proto::storage::change_group::Action;
 use roost_proto::storage::{
-    ChangeGroup, GroupAnswer, GroupRow, Joining, MemberRow, Membership, Outcome, Recipient, User,
+    ChangeGroup, GroupAnswer, GroupEdit, Joining, MemberRow, Membership, Outcome, Recipient,
 };
-use roost_proto::v1::{Code, Envelope, GroupMember, GroupNotice, GroupRole, Kind};
+use roost_proto::v1::{Code, Envelope, GroupNotice, GroupRole, Kind};
 
 use super::fan_out::{self, NOT_A_MEMBER};
 use super::group_ticks::{self, MEMBERS_MAX};
 use super::refusal::{done, refused, refused_for, retry_later};
+use super::roster::{Roster, is_person, only_removes, shown_member};
 use super::step::{DAY_MS, Step};
-use super::{erasure, lost, outbox, timetable};
+use super::{erasure, outbox, timetable};
 use crate::storage::Error;
 use crate::storage::keys::Key;
 use crate::types::UserId;
@@ -26,16 +28,13 @@ use crate::types::UserId;
 /// Users that one change names.
 pub const NAMES_MAX: usize = MEMBERS_MAX;
 
+const FULL: &str = "a group has at most 1,024 members";
+
 /// How long the news of a change waits for a member.
 const NOTICE_TTL_MS: u64 = 30 * DAY_MS;
 
 /// How long members wait for the news of others who have joined, if some shards do not answer.
 const NEWS_MS: u64 = 1_000;
-
-/// A change takes this time for each member who is told of it, and so much can be taken at once. A group of 1,000 changes 30 times in a
-/// row, and then every two seconds.
-const CHANGE_MS: u64 = 2;
-const CHANGES_AT_ONCE_MS: u64 = 60_000;
 
 /// How many old ticks one job deletes.
 const FORGET_STEP: usize = 256;
@@ -43,90 +42,99 @@ const FORGET_STEP: usize = 256;
 /// The shortest time between two jobs that delete old ticks.
 const FORGET_EVERY_MS: u64 = 60 * 60 * 1000;
 
-/// The rows of a group, while a command works on them.
-#[derive(Clone, PartialEq)]
-struct Group {
-    name: String,
-    user: User,
-    row: GroupRow,
-    members: BTreeMap<u64, MemberRow>,
-    numbers: BTreeMap<String, u64>,
-}
-
 /// Creates or changes a group, and tells its members.
 pub(super) fn change(step: &mut Step<'_, '_>, change: &ChangeGroup) -> Result<Outcome, Error> {
-    let name = &change.group;
-    if !UserId::is_group(name) || !is_person(&change.by) {
-        return Ok(refused(Code::Invalid, "this is no group"));
-    }
-    if change.add.len() + change.remove.len() + change.roles.len() > NAMES_MAX {
-        let why = "a change of a group names at most 1,024 people";
+    let (name, by) = (&change.group, &change.by);
+    let action = change.action.as_ref();
+    let Some(action) = action.filter(|_| UserId::is_group(name) && is_person(by)) else {
+        return Ok(refused(Code::Invalid, "this is no change of a group"));
+    };
+    if let Some(why) = flaw(action) {
         return Ok(refused(Code::Invalid, why));
     }
-    if change.creates && !change.remove.is_empty() {
-        // It could end at once, and a repeated command would create it again.
-        return Ok(refused(Code::Invalid, "a new group has nobody to remove"));
-    }
-    let before = match step.txn.user(name)? {
+    let before = match (step.txn.user(name)?, action) {
         // The command was applied before.
-        Some(_) if change.creates => return Ok(done(false)),
-        Some(user) => Group::load(step, name, user)?,
-        None if change.creates => Group::new(step, name)?,
-        None => return Ok(refused(Code::NotFound, NOT_A_MEMBER)),
+        (Some(_), Action::Create(_)) => return Ok(done(false)),
+        (Some(user), _) => Roster::load(step, name, user)?,
+        (None, Action::Create(_)) => Roster::new(step, name)?,
+        (None, _) => return Ok(refused(Code::NotFound, NOT_A_MEMBER)),
     };
     let mut after = before.clone();
-    if change.creates {
-        after.add(&[&change.by], &change.by);
-        after.begin();
-    } else if !change.join_hash.is_empty() {
-        if change.join_hash != before.row.invite_hash {
-            return Ok(refused(Code::NotFound, "this invitation is not valid"));
+    let nothing = GroupEdit::default();
+    match action {
+        Action::Create(edit) => {
+            after.add(&[by], by);
+            after.begin();
+            apply(step, &before, after, by, edit, false)
         }
-        after.add(&[&change.by], &change.by);
-    } else if let Err(refusal) = before.check_right(change) {
-        return Ok(refusal);
-    } else if !change.invite_hash.is_empty() {
+        Action::Edit(edit) => match before.check_right(by, edit) {
+            Ok(()) => apply(step, &before, after, by, edit, false),
+            Err(refusal) => Ok(refusal),
+        },
         // Members are not told of a new code.
-        after.row.invite_hash.clone_from(&change.invite_hash);
-        step.txn.put_row(&Key::Group(step.home(), name), &after.row);
-        return Ok(done(false));
+        Action::Invite(hash) => Ok(before.check_right(by, &nothing).err().unwrap_or_else(|| {
+            after.row.invite_hash.clone_from(hash);
+            step.txn.put_row(&Key::Group(step.home(), name), &after.row);
+            done(false)
+        })),
+        Action::Join(hash) if hash.is_empty() || *hash != before.row.invite_hash => {
+            Ok(refused(Code::NotFound, "this invitation is not valid"))
+        }
+        Action::Join(_) if !after.add(&[by], by) => Ok(refused(Code::QueueFull, FULL)),
+        Action::Join(_) => apply(step, &before, after, by, &nothing, true),
     }
-    if !after.apply(change) {
-        let why = "a group has at most 1,024 members";
-        return Ok(refused(Code::QueueFull, why));
+}
+
+/// Why an action is refused before any row is read.
+fn flaw(action: &Action) -> Option<&'static str> {
+    let (Action::Create(edit) | Action::Edit(edit)) = action else {
+        return None;
+    };
+    if edit.add.len() + edit.remove.len() + edit.roles.len() > NAMES_MAX {
+        return Some("a change of a group names at most 1,024 people");
     }
-    let profile_key = Key::Profile(step.home(), name);
-    let profile = change.picture.as_ref().map(|new| Profile {
+    // The group could end at once, and a repeated command would create it again.
+    let may_end = matches!(action, Action::Create(_)) && !edit.remove.is_empty();
+    may_end.then_some("a new group has no member to remove")
+}
+
+/// Applies an edit to `after`, and stores and tells all that differs from `before`. `joins`: `by` has joined with a code.
+fn apply(
+    step: &mut Step<'_, '_>,
+    before: &Roster,
+    mut after: Roster,
+    by: &str,
+    edit: &GroupEdit,
+    joins: bool,
+) -> Result<Outcome, Error> {
+    if !after.apply(by, edit) {
+        return Ok(refused(Code::QueueFull, FULL));
+    }
+    let profile_key = Key::Profile(step.home(), &before.name);
+    let profile = edit.picture.as_ref().map(|new| Profile {
         picture: new.picture.clone(),
         picture_type: new.picture_type.clone(),
         ..Profile::default()
     });
     // A repeated command sends no second notice.
     let has_new_picture = profile.is_some() && step.txn.row(&profile_key)? != profile;
-    if after != before || has_new_picture {
-        let only_removes = *change
-            == ChangeGroup {
-                group: change.group.clone(),
-                by: change.by.clone(),
-                remove: change.remove.clone(),
-                ..ChangeGroup::default()
-            };
-        let cause = if only_removes {
+    if after != *before || has_new_picture {
+        let is_removal = !edit.remove.is_empty() && only_removes(edit);
+        let cause = if is_removal {
             Cause::Removal
         } else {
             Cause::Wish
         };
-        let joins = !change.join_hash.is_empty();
         if cause == Cause::Wish && !after.pay(step.now(), joins) {
             let why = "this group changes too often";
             return Ok(refused_for(retry_later(Code::Overloaded, why)));
         }
         let told = GroupNotice {
-            by: change.by.clone(),
+            by: by.to_owned(),
             has_new_picture,
             ..GroupNotice::default()
         };
-        if !store(step, &before, &mut after, told, cause)? {
+        if !store(step, before, &mut after, told, cause)? {
             return Ok(outbox::full());
         }
     }
@@ -153,7 +161,7 @@ pub(super) fn hear(
     };
     let absent: Vec<u64> = answer.absent.iter().map(|member| member.number).collect();
     group_ticks::drop_recipients(step, name, &user, answer.place, &absent)?;
-    let before = Group::load(step, name, user)?;
+    let before = Roster::load(step, name, user)?;
     let mut after = before.clone();
     for member in &answer.joined {
         if let Some(row) = after.asked(member) {
@@ -196,7 +204,7 @@ pub(super) fn tend(step: &mut Step<'_, '_>, name: &str) -> Result<(), Error> {
         };
         timetable::tend_by(step, name, &mut user, due_ms);
     }
-    let mut group = Group::load(step, name, user)?;
+    let mut group = Roster::load(step, name, user)?;
     tell_news(step, &mut group)?;
     group.put_user(step);
     Ok(())
@@ -216,8 +224,8 @@ enum Cause {
 /// Stores a changed group, and tells its members. `told` says who has changed it. False, with nothing written, if there is no room.
 fn store(
     step: &mut Step<'_, '_>,
-    before: &Group,
-    after: &mut Group,
+    before: &Roster,
+    after: &mut Roster,
     told: GroupNotice,
     cause: Cause,
 ) -> Result<bool, Error> {
@@ -265,8 +273,8 @@ fn store(
 /// Tells the members of a change, and asks new ones. New and `former` members get a notice about themselves alone.
 fn tell(
     step: &mut Step<'_, '_>,
-    before: &Group,
-    after: &mut Group,
+    before: &Roster,
+    after: &mut Roster,
     former: &[Recipient],
     told: GroupNotice,
     cause: Cause,
@@ -301,7 +309,7 @@ fn tell(
 }
 
 /// Tells all members who has joined since the last time. The caller stores the group's user.
-fn tell_news(step: &mut Step<'_, '_>, group: &mut Group) -> Result<(), Error> {
+fn tell_news(step: &mut Step<'_, '_>, group: &mut Roster) -> Result<(), Error> {
     let mut joined: BTreeMap<String, Vec<u64>> = BTreeMap::new();
     for (number, member) in &mut group.members {
         if member.joining() == Joining::Untold {
@@ -336,7 +344,7 @@ fn tell_news(step: &mut Step<'_, '_>, group: &mut Group) -> Result<(), Error> {
 }
 
 /// A notice at the next place in the group.
-fn notice(step: &Step<'_, '_>, group: &mut Group, told: GroupNotice) -> Envelope {
+fn notice(step: &Step<'_, '_>, group: &mut Roster, told: GroupNotice) -> Envelope {
     let envelope = Envelope {
         kind: Kind::Notice.into(),
         body: fan_out::body(told),
@@ -344,242 +352,4 @@ fn notice(step: &Step<'_, '_>, group: &mut Group, told: GroupNotice) -> Envelope
         ..Envelope::default()
     };
     fan_out::placed(&group.name, &mut group.user, envelope)
-}
-
-fn is_person(user: &str) -> bool {
-    UserId::is_valid(user) && !UserId::is_group(user)
-}
-
-/// A member as others see it.
-pub fn shown_member(member: &MemberRow) -> GroupMember {
-    GroupMember {
-        user: member.user.clone(),
-        role: member.role,
-        is_invited: member.joining() == Joining::Asked,
-    }
-}
-
-impl Group {
-    fn load(step: &Step<'_, '_>, name: &str, user: User) -> Result<Self, Error> {
-        let row: Option<GroupRow> = step.txn.row(&Key::Group(step.home(), name))?;
-        let members = fan_out::members(step, name)?;
-        let numbers = members.iter();
-        let numbers = numbers.map(|(number, member)| (member.user.clone(), *number));
-        Ok(Self {
-            name: name.to_owned(),
-            user,
-            row: row.unwrap_or_default(),
-            numbers: numbers.collect(),
-            members: members.into_iter().collect(),
-        })
-    }
-
-    /// A group without members. It continues from an erased one of the same address.
-    fn new(step: &Step<'_, '_>, name: &str) -> Result<Self, Error> {
-        let user = User {
-            is_group: true,
-            ..erasure::new_user(step, name)?
-        };
-        let row = GroupRow {
-            next_member: lost::first_number(&step.sums) + 1,
-            ..GroupRow::default()
-        };
-        Ok(Self {
-            name: name.to_owned(),
-            user,
-            row,
-            members: BTreeMap::new(),
-            numbers: BTreeMap::new(),
-        })
-    }
-
-    fn put_user(&self, step: &mut Step<'_, '_>) {
-        if !self.members.is_empty() {
-            step.txn.put_user(&self.name, self.user.clone());
-        }
-    }
-
-    fn recipients(&self, is_one: impl Fn(u64) -> bool) -> Vec<Recipient> {
-        let members = self.members.iter();
-        let members = members.filter(|(number, _)| is_one(**number));
-        let recipients = members.map(|(number, member)| Recipient {
-            user: member.user.clone(),
-            number: *number,
-        });
-        recipients.collect()
-    }
-
-    fn role(&self, user: &str) -> Option<GroupRole> {
-        let number = self.numbers.get(user)?;
-        self.members.get(number).map(MemberRow::role)
-    }
-
-    /// The row of this member, if it is still the same one.
-    fn member(&mut self, member: &Recipient) -> Option<&mut MemberRow> {
-        let row = self.members.get_mut(&member.number)?;
-        (row.user == member.user).then_some(row)
-    }
-
-    /// As [`Group::member`], for somebody whose shard has not answered yet.
-    fn asked(&mut self, member: &Recipient) -> Option<&mut MemberRow> {
-        let row = self.member(member)?;
-        (row.joining() == Joining::Asked).then_some(row)
-    }
-
-    /// Owners may change everything, administrators everything but roles and owners. Others may leave.
-    fn check_right(&self, change: &ChangeGroup) -> Result<(), Outcome> {
-        let Some(role) = self.role(&change.by) else {
-            return Err(refused(Code::NotFound, NOT_A_MEMBER));
-        };
-        let leaves = ChangeGroup {
-            group: change.group.clone(),
-            by: change.by.clone(),
-            remove: vec![change.by.clone()],
-            ..ChangeGroup::default()
-        };
-        let is_owner = |user: &String| self.role(user) == Some(GroupRole::Owner);
-        let may = match role {
-            GroupRole::Owner => true,
-            GroupRole::Admin => change.roles.is_empty() && !change.remove.iter().any(is_owner),
-            GroupRole::Member | GroupRole::Unspecified => false,
-        };
-        if may || *change == leaves {
-            Ok(())
-        } else {
-            Err(refused(
-                Code::Forbidden,
-                "this needs an administrator of the group, or for roles an owner",
-            ))
-        }
-    }
-
-    /// False if the group would have too many members.
-    fn apply(&mut self, change: &ChangeGroup) -> bool {
-        if !change.name.is_empty() {
-            self.row.name.clone_from(&change.name);
-        }
-        if let Some(only_admins_post) = change.only_admins_post {
-            self.row.only_admins_post = only_admins_post;
-        }
-        for user in &change.remove {
-            if self.remove(user) && *user != change.by {
-                // The former member may know the code, and is not to come back with it.
-                self.row.invite_hash.clear();
-            }
-        }
-        let removed: BTreeSet<&String> = change.remove.iter().collect();
-        let add = change.add.iter().filter(|user| !removed.contains(user));
-        let add: Vec<&str> = add.map(String::as_str).collect();
-        if !self.add(&add, &change.by) {
-            return false;
-        }
-        for wanted in &change.roles {
-            self.give(&wanted.user, wanted.role());
-        }
-        self.find_owner();
-        true
-    }
-
-    /// Adds users who are to be asked. False if there are too many.
-    fn add(&mut self, users: &[&str], by: &str) -> bool {
-        let taken: Vec<u64> = self.members.keys().copied().collect();
-        let mut places = group_ticks::free_places(taken.into_iter());
-        for user in users {
-            if !is_person(user) || self.numbers.contains_key(*user) {
-                continue;
-            }
-            let Some(place) = places.next() else {
-                return false;
-            };
-            let number = group_ticks::number(self.row.next_member, place);
-            self.row.next_member += 1;
-            let member = MemberRow {
-                user: (*user).to_owned(),
-                role: GroupRole::Member.into(),
-                joining: Joining::Asked.into(),
-                by: by.to_owned(),
-                since: self.user.next_seq,
-                ..MemberRow::default()
-            };
-            self.members.insert(number, member);
-            self.numbers.insert((*user).to_owned(), number);
-        }
-        true
-    }
-
-    /// Makes the only user the owner. The others need not be told of the one who adds them.
-    fn begin(&mut self) {
-        for member in self.members.values_mut() {
-            member.set_role(GroupRole::Owner);
-            member.set_joining(Joining::Done);
-            member.by.clear();
-        }
-    }
-
-    fn give(&mut self, user: &str, role: GroupRole) {
-        let number = self.numbers.get(user);
-        if let Some(member) = number.and_then(|number| self.members.get_mut(number))
-            && role != GroupRole::Unspecified
-        {
-            member.set_role(role);
-        }
-    }
-
-    /// False if the user is no member.
-    fn remove(&mut self, user: &str) -> bool {
-        let number = self.numbers.remove(user);
-        number.is_some_and(|number| self.members.remove(&number).is_some())
-    }
-
-    /// Without an owner, the oldest administrator becomes one, or else the oldest member. Users who were only asked come last.
-    fn find_owner(&mut self) {
-        let mut members = self.members.values();
-        if members.any(|member| member.role() == GroupRole::Owner) {
-            return;
-        }
-        let rank = |member: &&mut MemberRow| (member.joining() != Joining::Asked, member.role());
-        if let Some(member) = self.members.values_mut().rev().max_by_key(rank) {
-            member.set_role(GroupRole::Owner);
-        }
-    }
-
-    /// Counts a change that all members are told of. False if there were too many. Users who join by an invitation have a budget of their own,
-    /// so that one who joins and leaves for ever does not stop the members' changes.
-    fn pay(&mut self, now_ms: u64, joins: bool) -> bool {
-        let price_ms = CHANGE_MS * self.members.len() as u64;
-        let paid_until_ms = if joins {
-            &mut self.row.joins_paid_until_ms
-        } else {
-            &mut self.row.paid_until_ms
-        };
-        let paid_ms = now_ms.max(*paid_until_ms);
-        *paid_until_ms = paid_ms.saturating_add(price_ms);
-        paid_ms <= now_ms.saturating_add(CHANGES_AT_ONCE_MS)
-    }
-
-    /// What the members hear of a change. `None` if they hear nothing: users who were only asked are none of their business.
-    fn news_since(&self, before: &Self, told: GroupNotice) -> Option<GroupNotice> {
-        let is_known = |member: &&MemberRow| member.joining() == Joining::Done;
-        let gone = before.members.iter();
-        let gone = gone.filter(|(number, _)| !self.members.contains_key(number));
-        let removed = gone.map(|(_, member)| member).filter(is_known);
-        let given = self.members.iter().filter(|(number, member)| {
-            let before = before.members.get(number);
-            before.is_some_and(|before| before.role != member.role)
-        });
-        let roles = given
-            .map(|(_, member)| member)
-            .filter(is_known)
-            .map(shown_member);
-        let told = GroupNotice {
-            removed: removed.map(|member| member.user.clone()).collect(),
-            roles: roles.collect(),
-            ..told
-        };
-        let is_news = told.has_new_picture
-            || !(told.removed.is_empty() && told.roles.is_empty())
-            || self.row.name != before.row.name
-            || self.row.only_admins_post != before.row.only_admins_post;
-        is_news.then_some(told)
-    }
 }

@@ -8,9 +8,8 @@ use super::refusal::refused;
 use super::step::Step;
 use super::txn::Txn;
 use super::{
-    account, budget, contacts, devices, expiry, groups, inbound, jobs, lookups, media, outbox,
-    prefetch, published, queue, read_marks, receipts, renumber, senders, sign_up, sweep, users,
-    wakes,
+    account, budget, contacts, copies, devices, expiry, groups, inbound, jobs, lookups, media,
+    outbox, prefetch, published, queue, receipts, renumber, senders, sign_up, sweep, users, wakes,
 };
 use crate::auth::ClusterSecret;
 use crate::storage::Error;
@@ -88,7 +87,7 @@ fn dispatch(step: &mut Step<'_, '_>, command: &Command) -> Result<Outcome, Error
     match command {
         Kind::Send(send) => senders::send(step, send),
         Kind::Ack(ack) => queue::ack(step, ack),
-        Kind::Read(read) => read_marks::read(step, read),
+        Kind::Read(read) => copies::read(step, read),
         Kind::ReceiptAck(ack) => receipts::ack(step, ack),
         Kind::AddDevice(add) => devices::add(step, add),
         Kind::RemoveDevice(remove) => devices::remove(step, remove),

@@ -86,6 +86,8 @@ mod withdrawals;
 mod memberships;
 // The way of a message from a group to all its members.
 mod fan_out;
+// The members of a group and their roles, in memory.
+mod roster;
 // Groups: their names and members, and who may change them.
 mod groups;
 // Accepts messages.
@@ -102,7 +104,7 @@ mod devices;
 mod sign_up;
 // Does jobs of the timetable.
 mod jobs;
-// Takes copies of the messages that a user's devices have sent.
+// Tells a user's other devices what one of them has sent and read.
 mod copies;
 // Takes the outbox rows of other shards.
 mod inbound;
@@ -124,13 +126,14 @@ mod tests;
 pub use account::LINK_VALID_MS;
 pub use asleep::need;
 pub use effects::{Effects, SenderFill, UserFill};
-pub use groups::{NAMES_MAX, shown_member};
+pub use groups::NAMES_MAX;
 pub use known::KnownRows;
 pub use lookups::suspect_for_ms;
 pub use lost::AHEAD;
 pub use machine::{BatchOutcome, Machine, UserShard};
 pub use published::{DEVICE_NOTES, ITEMS_MAX, TOPIC_DEFAULT, TOPIC_PRIVATE};
 pub(crate) use refusal::{done, refused};
+pub use roster::shown_member;
 pub use senders::DROPPED_SEQ;
 pub use step::clients_behind_ms;
 pub use timetable::{PIN_VALID_MS, expires_ms, is_external};

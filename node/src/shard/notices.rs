@@ -13,7 +13,7 @@ use super::{entries, room};
 use crate::storage::Error;
 
 /// How long a notice waits for a device.
-const NOTICE_TTL_MS: u64 = 30 * DAY_MS;
+pub(super) const TTL_MS: u64 = 30 * DAY_MS;
 
 /// What a notice says of a device.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -110,6 +110,19 @@ pub(super) fn tell_undelivered(
     Ok(true)
 }
 
+/// A notice as an entry of a queue.
+pub(super) fn envelope(step: &Step<'_, '_>, notice: notice::Notice) -> Envelope {
+    let notice = Notice {
+        notice: Some(notice),
+    };
+    Envelope {
+        kind: Kind::Notice.into(),
+        body: notice.encode_to_vec().into(),
+        sent_at_ms: step.clients_now(),
+        ..Envelope::default()
+    }
+}
+
 /// The notice is dropped if the queue has no room for it, and if the user has no device.
 fn append(
     step: &mut Step<'_, '_>,
@@ -121,15 +134,7 @@ fn append(
         notice,
         notice::Notice::ContactChanged(_) | notice::Notice::Undelivered(_)
     );
-    let notice = Notice {
-        notice: Some(notice),
-    };
-    let envelope = Envelope {
-        kind: Kind::Notice.into(),
-        body: notice.encode_to_vec().into(),
-        sent_at_ms: step.clients_now(),
-        ..Envelope::default()
-    };
+    let envelope = envelope(step, notice);
     let bytes = entries::entry_bytes(&envelope);
     let has_room = if is_by_others {
         room::is_half_free(step, user, bytes)
@@ -137,7 +142,7 @@ fn append(
         room::is_free(step, user, bytes)
     };
     if !user.devices.is_empty() && has_room {
-        entries::append(step, name, user, envelope, NOTICE_TTL_MS, false)?;
+        entries::append(step, name, user, envelope, TTL_MS, false)?;
     }
     Ok(())
 }

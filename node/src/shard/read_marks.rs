@@ -117,6 +117,23 @@ fn read_group(step: &mut Step<'_, '_>, read: &Read) -> Result<Outcome, Error> {
     Ok(done(false))
 }
 
+/// Where the mark stands that this command moves. It never falls.
+pub(super) fn mark(step: &mut Step<'_, '_>, read: &Read) -> Result<u64, Error> {
+    let Some((user, _)) = step.device(&read.user, read.device)? else {
+        return Ok(0);
+    };
+    if !UserId::is_valid(&read.from) {
+        return Ok(0);
+    }
+    if UserId::is_group(&read.from) {
+        let key = Key::Membership(step.home(), &read.user, &read.from);
+        let membership: Option<MembershipRow> = step.txn.row(&key)?;
+        return Ok(membership.map_or(0, |membership| membership.read_seq));
+    }
+    let told_seq = told_up_to(step, &read.user, step.hash(&read.from))?;
+    Ok(told_seq.unwrap_or(0).max(waiting(&user, &read.from)))
+}
+
 /// Up to which seq a sender is told that its messages are read. `None` without a mark.
 pub(super) fn told_up_to(
     step: &Step<'_, '_>,

@@ -178,9 +178,10 @@ fn first() -> Vec<Kind> {
     let group = Kind::ChangeGroup(ChangeGroup {
         group: "group.a".to_owned(),
         by: "alice".to_owned(),
-        creates: true,
-        add: vec!["bob".to_owned(), PHONE.to_owned()],
-        ..ChangeGroup::default()
+        action: Some(change_group::Action::Create(GroupEdit {
+            add: vec!["bob".to_owned(), PHONE.to_owned()],
+            ..GroupEdit::default()
+        })),
     });
     let cluster = Kind::Found(Found { plan: Some(plan()) });
     let devices = USERS[..PEOPLE - 1].iter().map(device);

@@ -79,6 +79,7 @@ impl Author<'_> {
             from: self.user(),
             up_to,
             place: self.cursor(),
+            copies: self.flag(),
         }
     }
 
@@ -267,7 +268,17 @@ impl Author<'_> {
         ChangeGroup {
             group: self.group(),
             by: self.person(),
-            creates: self.rarely(),
+            action: Some(match self.byte() % 16 {
+                0 | 1 => change_group::Action::Create(self.group_edit()),
+                2 => change_group::Action::Invite(self.hash()),
+                3 => change_group::Action::Join(self.hash()),
+                _ => change_group::Action::Edit(self.group_edit()),
+            }),
+        }
+    }
+
+    fn group_edit(&mut self) -> GroupEdit {
+        GroupEdit {
             name: self.name(),
             add: self.people(),
             remove: self.seldom(Self::people),
@@ -279,8 +290,6 @@ impl Author<'_> {
                 }]
             }),
             only_admins_post: self.rarely().then(|| self.flag()),
-            invite_hash: self.rare_hash(),
-            join_hash: self.rare_hash(),
             picture: self.rarely().then(|| GroupPicture {
                 picture: self.body(),
                 picture_type: self.name(),

@@ -1,8 +1,10 @@
 //! What one device of Alice sends also reaches her other devices.
 
+use prost::Message as _;
+use roost_proto::storage::command::Command;
 use roost_proto::storage::outbox_item::Content;
-use roost_proto::storage::{MessageCopy, OutboxHead, Send, SendItem};
-use roost_proto::v1::{Code, Cursor, Range, Status};
+use roost_proto::storage::{MessageCopy, OutboxHead, Read, Send, SendItem};
+use roost_proto::v1::{Code, Cursor, Notice, Range, ReadNotice, Status, notice};
 
 use super::harness::*;
 use crate::shard::outbox::COPIES_MAX;
@@ -84,6 +86,61 @@ fn a_copy_reaches_the_other_devices_and_is_deleted_when_they_have_it() {
     );
     assert_eq!(shard.ack("alice", PHONE.0, 1), Ok((1, false)));
     assert_eq!(shard.user("alice").entries, 0);
+}
+
+/// Alice's phone marks the messages of Bob as read.
+fn read_on_phone(shard: &mut Shard, seq: u64) -> Result<bool, Code> {
+    shard.done(Command::Read(Read {
+        user: "alice".into(),
+        device: PHONE.0,
+        from: "bob".into(),
+        up_to: at(seq),
+        place: None,
+        copies: true,
+    }))
+}
+
+#[test]
+fn a_read_mark_that_moves_reaches_the_other_devices_once() {
+    let mut shard = shard();
+    assert_eq!(shard.say("bob", "alice", item(1)), Ok(Status::Accepted));
+    assert_eq!(read_on_phone(&mut shard, 1), Err(Code::NotDelivered));
+    assert_eq!(shard.ack("alice", PHONE.0, 1), Ok((1, false)));
+    for _ in 0..2 {
+        assert_eq!(read_on_phone(&mut shard, 1), Ok(false));
+    }
+    let own = Range { first: 2, last: 2 };
+    assert_eq!(seen_by(&shard, PHONE), (vec![1], vec![own]));
+    assert_eq!(seen_by(&shard, LAPTOP), (vec![1, 2], vec![]));
+    let slice = shard.read().entries("alice", 2, 9, u64::MAX).unwrap();
+    let body = slice.entries[0].1.envelope.clone().unwrap().body;
+    let told = notice::Notice::Read(ReadNotice {
+        from: "bob".into(),
+        up_to: at(1),
+    });
+    assert_eq!(Notice::decode(body).unwrap().notice, Some(told));
+
+    assert_eq!(shard.ack("alice", LAPTOP.0, 2), Ok((2, false)));
+    assert_eq!(
+        shard.user("alice").entries,
+        0,
+        "the phone need not come back"
+    );
+}
+
+#[test]
+fn a_read_mark_takes_no_room_of_a_message() {
+    let mut shard = shard();
+    for number in 1..=3 {
+        assert_eq!(
+            shard.say("bob", "alice", item(number)),
+            Ok(Status::Accepted)
+        );
+    }
+    shard.limits.queue_entries_max = 4;
+    assert_eq!(shard.ack("alice", PHONE.0, 3), Ok((3, false)));
+    assert_eq!(read_on_phone(&mut shard, 3), Ok(false));
+    assert_eq!(shard.seqs("alice"), [1, 2, 3]);
 }
 
 #[test]

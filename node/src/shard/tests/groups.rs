@@ -2,9 +2,10 @@
 
 use bytes::Bytes;
 use prost::Message as _;
+use roost_proto::storage::change_group::Action;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::outbox_item::Content;
-use roost_proto::storage::{ChangeGroup, GroupTicks, OutboxHead, SendItem, SetBlocked, SetContact};
+use roost_proto::storage::{GroupEdit, GroupTicks, OutboxHead, SendItem, SetBlocked, SetContact};
 use roost_proto::v1::{
     Code, Envelope, GroupMember, GroupNotice, GroupRole, Kind, Notice, Receipt, Status, notice,
 };
@@ -38,15 +39,18 @@ fn change(by: &str, add: &[&str], remove: &[&str]) -> Command {
 
 fn change_by(by: &str, creates: bool, name: &str, add: &[&str], remove: &[&str]) -> Command {
     let owned = |users: &[&str]| users.iter().map(ToString::to_string).collect();
-    Command::ChangeGroup(ChangeGroup {
-        group: GROUP.into(),
-        by: by.into(),
-        creates,
+    let edit = GroupEdit {
         name: name.into(),
         add: owned(add),
         remove: owned(remove),
-        ..ChangeGroup::default()
-    })
+        ..GroupEdit::default()
+    };
+    let action = if creates {
+        Action::Create
+    } else {
+        Action::Edit
+    };
+    in_group(GROUP, by, action(edit))
 }
 
 fn member(user: &str, role: GroupRole) -> GroupMember {
@@ -58,12 +62,11 @@ fn member(user: &str, role: GroupRole) -> GroupMember {
 }
 
 fn give(by: &str, user: &str, role: GroupRole) -> Command {
-    Command::ChangeGroup(ChangeGroup {
-        group: GROUP.into(),
-        by: by.into(),
+    let edit = GroupEdit {
         roles: vec![member(user, role)],
-        ..ChangeGroup::default()
-    })
+        ..GroupEdit::default()
+    };
+    in_group(GROUP, by, Action::Edit(edit))
 }
 
 fn members(shard: &Shard) -> Vec<GroupMember> {
@@ -262,21 +265,15 @@ fn roles_decide_who_may_change_a_group_but_everybody_may_leave() {
 #[test]
 fn a_code_lets_people_join_until_a_member_is_removed() {
     let mut shard = shard();
-    let with = |by: &str, invite: &'static [u8], join: &'static [u8]| {
-        Command::ChangeGroup(ChangeGroup {
-            group: GROUP.into(),
-            by: by.into(),
-            invite_hash: invite.into(),
-            join_hash: join.into(),
-            ..ChangeGroup::default()
-        })
-    };
-    assert_eq!(shard.done(with("dave", b"", b"first")), Err(Code::NotFound));
-    assert_eq!(shard.done(with("bob", b"first", b"")), Err(Code::Forbidden));
-    assert_eq!(shard.done(with("alice", b"first", b"")), Ok(false));
-    assert_eq!(shard.done(with("alice", b"second", b"")), Ok(false));
-    assert_eq!(shard.done(with("dave", b"", b"first")), Err(Code::NotFound));
-    assert_eq!(shard.done(with("dave", b"", b"second")), Ok(false));
+    let invite = |by, hash: &'static str| in_group(GROUP, by, Action::Invite(hash.into()));
+    let join = |by, hash: &'static str| in_group(GROUP, by, Action::Join(hash.into()));
+    assert_eq!(shard.done(join("dave", "")), Err(Code::NotFound));
+    assert_eq!(shard.done(join("dave", "first")), Err(Code::NotFound));
+    assert_eq!(shard.done(invite("bob", "first")), Err(Code::Forbidden));
+    assert_eq!(shard.done(invite("alice", "first")), Ok(false));
+    assert_eq!(shard.done(invite("alice", "second")), Ok(false));
+    assert_eq!(shard.done(join("dave", "first")), Err(Code::NotFound));
+    assert_eq!(shard.done(join("dave", "second")), Ok(false));
     shard.settle();
     assert_eq!(
         members(&shard).last(),
@@ -284,9 +281,9 @@ fn a_code_lets_people_join_until_a_member_is_removed() {
     );
     // The code goes on while members leave by themselves, and ends when one is removed.
     assert_eq!(shard.done(change("dave", &[], &["dave"])), Ok(false));
-    assert_eq!(shard.done(with("dave", b"", b"second")), Ok(false));
+    assert_eq!(shard.done(join("dave", "second")), Ok(false));
     assert_eq!(shard.done(change("alice", &[], &["dave"])), Ok(false));
-    let again = with("dave", b"", b"second");
+    let again = join("dave", "second");
     assert_eq!(shard.done(again), Err(Code::NotFound));
 }
 
@@ -335,12 +332,11 @@ fn users_without_account_or_with_a_block_are_not_added() {
 #[test]
 fn a_group_may_be_for_reading_only() {
     let mut shard = shard();
-    let only_admins = Command::ChangeGroup(ChangeGroup {
-        group: GROUP.into(),
-        by: "alice".into(),
+    let edit = GroupEdit {
         only_admins_post: Some(true),
-        ..ChangeGroup::default()
-    });
+        ..GroupEdit::default()
+    };
+    let only_admins = in_group(GROUP, "alice", Action::Edit(edit));
     assert_eq!(shard.done(only_admins), Ok(false));
     assert_eq!(shard.say("bob", GROUP, item(1)), Err(Code::Forbidden));
     assert_eq!(shard.say("alice", GROUP, item(1)), Ok(Status::Accepted));
@@ -515,14 +511,7 @@ fn a_member_can_always_be_removed_and_can_always_leave() {
 fn strangers_leave_room_for_friends_and_for_other_strangers() {
     let mut shard = shard();
     let add = |shard: &mut Shard, by: &str, group: &str| {
-        let create = Command::ChangeGroup(ChangeGroup {
-            group: format!("group.{group}"),
-            by: by.into(),
-            creates: true,
-            name: "Win a car".into(),
-            add: vec!["bob".into()],
-            ..ChangeGroup::default()
-        });
+        let create = create_group(&format!("group.{group}"), by, &["bob"]);
         let before = memberships(shard, "bob").len();
         assert_eq!(shard.done(create), Ok(false));
         shard.settle();
@@ -540,12 +529,11 @@ fn strangers_leave_room_for_friends_and_for_other_strangers() {
     assert_eq!(shard.done(Command::SetContact(list)), Ok(false));
     let joined = (0..400).filter(|n| add(&mut shard, "alice", &format!("alice{n}")));
     assert!(joined.count() > 300);
-    let leave = Command::ChangeGroup(ChangeGroup {
-        group: "group.dave0".into(),
-        by: "bob".into(),
+    let edit = GroupEdit {
         remove: vec!["bob".into()],
-        ..ChangeGroup::default()
-    });
+        ..GroupEdit::default()
+    };
+    let leave = in_group("group.dave0", "bob", Action::Edit(edit));
     assert_eq!(shard.done(leave), Ok(false));
     shard.settle();
     assert!(add(&mut shard, "dave", "again"));

@@ -325,8 +325,26 @@ pub(crate) fn read(user: &str, device: u32, from: &str, seq: u64) -> command::Co
         device,
         from: from.into(),
         up_to: at(seq),
-        place: None,
+        ..Read::default()
     })
+}
+
+pub(crate) fn in_group(group: &str, by: &str, action: change_group::Action) -> command::Command {
+    command::Command::ChangeGroup(ChangeGroup {
+        group: group.into(),
+        by: by.into(),
+        action: Some(action),
+    })
+}
+
+/// Creates a group with the name "Friends".
+pub(crate) fn create_group(group: &str, by: &str, add: &[&str]) -> command::Command {
+    let edit = GroupEdit {
+        name: "Friends".into(),
+        add: add.iter().map(ToString::to_string).collect(),
+        ..GroupEdit::default()
+    };
+    in_group(group, by, change_group::Action::Create(edit))
 }
 
 /// A read mark of a member: up to `seq` in the member's queue, and up to `place` in [`GROUP`].
@@ -337,10 +355,11 @@ pub(crate) fn read_in_group(user: &str, seq: u64, place: u64) -> command::Comman
         from: GROUP.into(),
         up_to: at(seq),
         place: at(place),
+        copies: true,
     })
 }
 
-fn at(seq: u64) -> Option<Cursor> {
+pub(crate) fn at(seq: u64) -> Option<Cursor> {
     Some(Cursor {
         incarnation: 1,
         seq,

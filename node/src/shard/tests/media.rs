@@ -3,9 +3,7 @@
 use prost::Message as _;
 use roost_proto::storage::change_media::Step;
 use roost_proto::storage::command::Command;
-use roost_proto::storage::{
-    AccountRow, ChangeGroup, ChangeMedia, DeviceName, Media, RunJob, Send, SendItem,
-};
+use roost_proto::storage::{AccountRow, ChangeMedia, DeviceName, Media, RunJob, Send, SendItem};
 use roost_proto::v1::{Code, File, Kind, Reference, Relation, Status};
 
 use super::harness::*;
@@ -157,14 +155,7 @@ fn devices_release_a_file() {
 #[test]
 fn the_file_of_a_deleted_message_is_deleted() {
     let mut shard = Shard::new();
-    let create = Command::ChangeGroup(ChangeGroup {
-        group: "group.a".into(),
-        by: "bob".into(),
-        creates: true,
-        name: "Friends".into(),
-        add: vec!["alice".into()],
-        ..ChangeGroup::default()
-    });
+    let create = create_group("group.a", "bob", &["alice"]);
     assert_eq!(shard.done(create), Ok(false));
     shard.settle();
     for (to, deletes) in [("bob", "alice"), ("group.a", "bob")] {

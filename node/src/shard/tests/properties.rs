@@ -408,7 +408,7 @@ impl Trial {
             device,
             from: from.into(),
             up_to: Some(roost_proto::v1::Cursor { incarnation, seq }),
-            place: None,
+            ..Read::default()
         };
         assert_eq!(self.done_at(Command::Read(read), room), expected);
     }

@@ -1,7 +1,6 @@
 //! A shard continues with an older state, while phones, senders and members of groups remember what came after it.
 
-use roost_proto::storage::command::Command;
-use roost_proto::storage::{ChangeGroup, SendItem};
+use roost_proto::storage::{GroupEdit, SendItem, change_group::Action};
 use roost_proto::v1::{Code, Cursor, Range, Status};
 
 use super::harness::*;
@@ -156,17 +155,10 @@ fn group_ticks_survive_a_recovery() {
     let mut shard = Shard::new();
     shard.add("carol", "phone");
     shard.add("dave", "phone");
-    let change = |creates, add: &[&str]| {
-        Command::ChangeGroup(ChangeGroup {
-            group: GROUP.into(),
-            by: "alice".into(),
-            creates,
-            name: "Friends".into(),
-            add: add.iter().map(ToString::to_string).collect(),
-            ..ChangeGroup::default()
-        })
-    };
-    assert_eq!(shard.done(change(true, &["bob", "carol"])), Ok(false));
+    assert_eq!(
+        shard.done(create_group(GROUP, "alice", &["bob", "carol"])),
+        Ok(false)
+    );
     assert_eq!(shard.say("alice", GROUP, item(1)), Ok(Status::Accepted));
     shard.settle();
     let take = |shard: &mut Shard, user: &str| {
@@ -176,7 +168,12 @@ fn group_ticks_survive_a_recovery() {
     };
     take(&mut shard, "bob");
     shard.renumber();
-    assert_eq!(shard.done(change(false, &["dave"])), Ok(false));
+    let edit = GroupEdit {
+        add: vec!["dave".into()],
+        ..GroupEdit::default()
+    };
+    let add = in_group(GROUP, "alice", Action::Edit(edit));
+    assert_eq!(shard.done(add), Ok(false));
     assert_eq!(shard.say("alice", GROUP, item(2)), Ok(Status::Accepted));
     let place = shard.user(GROUP).next_seq - 1;
     shard.settle();

@@ -348,14 +348,7 @@ fn a_registration_after_a_long_absence_starts_afresh() {
                 by_device,
                 profile: Some(profile),
             }),
-            Command::ChangeGroup(ChangeGroup {
-                group: "group.friends".to_owned(),
-                by: "alice".to_owned(),
-                creates: true,
-                name: "Friends".to_owned(),
-                add: vec![user],
-                ..ChangeGroup::default()
-            }),
+            create_group(GROUP, "alice", &[&user]),
         ] {
             assert_eq!(shard.done(command), Ok(false));
             shard.pump();

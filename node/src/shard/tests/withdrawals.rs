@@ -1,7 +1,7 @@
 //! Edits and deletions of earlier messages.
 
 use bytes::Bytes;
-use roost_proto::storage::{ChangeGroup, Send, SendItem, command};
+use roost_proto::storage::{Send, SendItem};
 use roost_proto::v1::{Code, Cursor, Envelope, Reference, Relation, Status};
 
 use super::harness::*;
@@ -100,15 +100,8 @@ fn group() -> Shard {
     for user in ["carol", "dave"] {
         shard.add(user, "phone");
     }
-    let create = ChangeGroup {
-        group: GROUP.to_owned(),
-        by: "alice".to_owned(),
-        creates: true,
-        name: "Friends".to_owned(),
-        add: ["bob", "carol"].map(str::to_owned).to_vec(),
-        ..ChangeGroup::default()
-    };
-    assert_eq!(shard.done(command::Command::ChangeGroup(create)), Ok(false));
+    let create = create_group(GROUP, "alice", &["bob", "carol"]);
+    assert_eq!(shard.done(create), Ok(false));
     shard.settle();
     shard
 }

@@ -9,7 +9,8 @@ use rand::Rng as _;
 use rand::rngs::StdRng;
 use roost::types::{ShardId, UserId};
 use roost_chaos_tests::checker::group::{Group, Log};
-use roost_proto::storage::{ChangeGroup, command};
+use roost_proto::storage::change_group::Action;
+use roost_proto::storage::{ChangeGroup, GroupEdit, command};
 use roost_proto::v1::{
     Ack, Attach, Cursor, Entries, Hello, Kind, Ping, Send, SendAnswer, Status, client_frame,
     server_frame,
@@ -66,12 +67,11 @@ impl<'a> Circle<'a> {
             messages,
             sent: Cell::new(0),
         };
-        let create = ChangeGroup {
-            creates: true,
+        let create = Action::Create(GroupEdit {
             name: "simulated".to_owned(),
             add: users[1..3].to_vec(),
-            ..circle.change()
-        };
+            ..GroupEdit::default()
+        });
         assert!(circle.propose(0, create).await, "all nodes run");
         circle
     }
@@ -143,11 +143,11 @@ impl<'a> Circle<'a> {
             } else {
                 (Vec::new(), guest)
             };
-            let change = ChangeGroup {
+            let change = Action::Edit(GroupEdit {
                 add,
                 remove,
-                ..self.change()
-            };
+                ..GroupEdit::default()
+            });
             while !self.stage.is_over() {
                 let node = self.stage.draw_node(&mut chance);
                 if self.propose(node, change.clone()).await {
@@ -160,22 +160,17 @@ impl<'a> Circle<'a> {
         self.busy.set(self.busy.get() - 1);
     }
 
-    /// A change by the owner that changes nothing.
-    fn change(&self) -> ChangeGroup {
-        ChangeGroup {
-            group: GROUP.to_owned(),
-            by: PEOPLE[0].to_owned(),
-            ..ChangeGroup::default()
-        }
-    }
-
     /// Whether the group has taken the change.
-    async fn propose(&self, node: usize, change: ChangeGroup) -> bool {
+    async fn propose(&self, node: usize, action: Action) -> bool {
         let Some(router) = self.stage.cluster.router(node) else {
             return false;
         };
         let group = UserId::parse(GROUP).expect("a valid name");
-        let command = command::Command::ChangeGroup(change);
+        let command = command::Command::ChangeGroup(ChangeGroup {
+            group: GROUP.to_owned(),
+            by: PEOPLE[0].to_owned(),
+            action: Some(action),
+        });
         let changed = router.propose(router.shard_of(&group), command, CHANGE_WITHIN);
         changed.await.is_ok()
     }

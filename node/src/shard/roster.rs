@@ -1,0 +1,270 @@
+//! The members of a group and their roles, in memory. [`groups`](super::groups) changes a copy, compares it with the original, and stores
+//! and tells the difference.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use roost_proto::storage::{GroupEdit, GroupRow, Joining, MemberRow, Outcome, Recipient, User};
+use roost_proto::v1::{Code, GroupMember, GroupNotice, GroupRole};
+
+use super::fan_out::{self, NOT_A_MEMBER};
+use super::refusal::refused;
+use super::step::Step;
+use super::{erasure, group_ticks, lost};
+use crate::storage::Error;
+use crate::storage::keys::Key;
+use crate::types::UserId;
+
+/// A change takes this time for each member who is told of it, and so much can be taken at once. A group of 1,000 changes 30 times in a
+/// row, and then every two seconds.
+const CHANGE_MS: u64 = 2;
+const CHANGES_AT_ONCE_MS: u64 = 60_000;
+
+/// The rows of a group, while a command works on them.
+#[derive(Clone, PartialEq)]
+pub(super) struct Roster {
+    pub(super) name: String,
+    pub(super) user: User,
+    pub(super) row: GroupRow,
+    pub(super) members: BTreeMap<u64, MemberRow>,
+    numbers: BTreeMap<String, u64>,
+}
+
+pub(super) fn is_person(user: &str) -> bool {
+    UserId::is_valid(user) && !UserId::is_group(user)
+}
+
+pub(super) fn only_removes(edit: &GroupEdit) -> bool {
+    let removal = GroupEdit {
+        remove: edit.remove.clone(),
+        ..GroupEdit::default()
+    };
+    *edit == removal
+}
+
+/// A member as others see it.
+pub fn shown_member(member: &MemberRow) -> GroupMember {
+    GroupMember {
+        user: member.user.clone(),
+        role: member.role,
+        is_invited: member.joining() == Joining::Asked,
+    }
+}
+
+impl Roster {
+    pub(super) fn load(step: &Step<'_, '_>, name: &str, user: User) -> Result<Self, Error> {
+        let row: Option<GroupRow> = step.txn.row(&Key::Group(step.home(), name))?;
+        let members = fan_out::members(step, name)?;
+        let numbers = members.iter();
+        let numbers = numbers.map(|(number, member)| (member.user.clone(), *number));
+        Ok(Self {
+            name: name.to_owned(),
+            user,
+            row: row.unwrap_or_default(),
+            numbers: numbers.collect(),
+            members: members.into_iter().collect(),
+        })
+    }
+
+    /// A group without members. It continues from an erased one of the same address.
+    pub(super) fn new(step: &Step<'_, '_>, name: &str) -> Result<Self, Error> {
+        let user = User {
+            is_group: true,
+            ..erasure::new_user(step, name)?
+        };
+        let row = GroupRow {
+            next_member: lost::first_number(&step.sums) + 1,
+            ..GroupRow::default()
+        };
+        Ok(Self {
+            name: name.to_owned(),
+            user,
+            row,
+            members: BTreeMap::new(),
+            numbers: BTreeMap::new(),
+        })
+    }
+
+    pub(super) fn put_user(&self, step: &mut Step<'_, '_>) {
+        if !self.members.is_empty() {
+            step.txn.put_user(&self.name, self.user.clone());
+        }
+    }
+
+    pub(super) fn recipients(&self, is_one: impl Fn(u64) -> bool) -> Vec<Recipient> {
+        let members = self.members.iter();
+        let members = members.filter(|(number, _)| is_one(**number));
+        let recipients = members.map(|(number, member)| Recipient {
+            user: member.user.clone(),
+            number: *number,
+        });
+        recipients.collect()
+    }
+
+    fn role(&self, user: &str) -> Option<GroupRole> {
+        let number = self.numbers.get(user)?;
+        self.members.get(number).map(MemberRow::role)
+    }
+
+    /// The row of this member, if it is still the same one.
+    pub(super) fn member(&mut self, member: &Recipient) -> Option<&mut MemberRow> {
+        let row = self.members.get_mut(&member.number)?;
+        (row.user == member.user).then_some(row)
+    }
+
+    /// As [`Roster::member`], for somebody whose shard has not answered yet.
+    pub(super) fn asked(&mut self, member: &Recipient) -> Option<&mut MemberRow> {
+        let row = self.member(member)?;
+        (row.joining() == Joining::Asked).then_some(row)
+    }
+
+    /// Owners may change everything, administrators everything but roles and owners. Others may leave.
+    pub(super) fn check_right(&self, by: &str, edit: &GroupEdit) -> Result<(), Outcome> {
+        let Some(role) = self.role(by) else {
+            return Err(refused(Code::NotFound, NOT_A_MEMBER));
+        };
+        let is_owner = |user: &String| self.role(user) == Some(GroupRole::Owner);
+        let may = match role {
+            GroupRole::Owner => true,
+            GroupRole::Admin => edit.roles.is_empty() && !edit.remove.iter().any(is_owner),
+            GroupRole::Member | GroupRole::Unspecified => false,
+        };
+        if may || (only_removes(edit) && edit.remove == [by]) {
+            Ok(())
+        } else {
+            Err(refused(
+                Code::Forbidden,
+                "this needs an administrator of the group, or for roles an owner",
+            ))
+        }
+    }
+
+    /// False if the group would have too many members.
+    pub(super) fn apply(&mut self, by: &str, edit: &GroupEdit) -> bool {
+        if !edit.name.is_empty() {
+            self.row.name.clone_from(&edit.name);
+        }
+        if let Some(only_admins_post) = edit.only_admins_post {
+            self.row.only_admins_post = only_admins_post;
+        }
+        for user in &edit.remove {
+            if self.remove(user) && user != by {
+                // The former member may know the code, and is not to come back with it.
+                self.row.invite_hash.clear();
+            }
+        }
+        let removed: BTreeSet<&String> = edit.remove.iter().collect();
+        let add = edit.add.iter().filter(|user| !removed.contains(user));
+        let add: Vec<&str> = add.map(String::as_str).collect();
+        if !self.add(&add, by) {
+            return false;
+        }
+        for wanted in &edit.roles {
+            self.give(&wanted.user, wanted.role());
+        }
+        self.find_owner();
+        true
+    }
+
+    /// Adds users who are to be asked. False if there are too many.
+    pub(super) fn add(&mut self, users: &[&str], by: &str) -> bool {
+        let taken: Vec<u64> = self.members.keys().copied().collect();
+        let mut places = group_ticks::free_places(taken.into_iter());
+        for user in users {
+            if !is_person(user) || self.numbers.contains_key(*user) {
+                continue;
+            }
+            let Some(place) = places.next() else {
+                return false;
+            };
+            let number = group_ticks::number(self.row.next_member, place);
+            self.row.next_member += 1;
+            let member = MemberRow {
+                user: (*user).to_owned(),
+                role: GroupRole::Member.into(),
+                joining: Joining::Asked.into(),
+                by: by.to_owned(),
+                since: self.user.next_seq,
+                ..MemberRow::default()
+            };
+            self.members.insert(number, member);
+            self.numbers.insert((*user).to_owned(), number);
+        }
+        true
+    }
+
+    /// Makes the only user the owner. The others need not be told of the one who adds them.
+    pub(super) fn begin(&mut self) {
+        for member in self.members.values_mut() {
+            member.set_role(GroupRole::Owner);
+            member.set_joining(Joining::Done);
+            member.by.clear();
+        }
+    }
+
+    fn give(&mut self, user: &str, role: GroupRole) {
+        let number = self.numbers.get(user);
+        if let Some(member) = number.and_then(|number| self.members.get_mut(number))
+            && role != GroupRole::Unspecified
+        {
+            member.set_role(role);
+        }
+    }
+
+    /// False if the user is no member.
+    pub(super) fn remove(&mut self, user: &str) -> bool {
+        let number = self.numbers.remove(user);
+        number.is_some_and(|number| self.members.remove(&number).is_some())
+    }
+
+    /// Without an owner, the oldest administrator becomes one, or else the oldest member. Users who were only asked come last.
+    pub(super) fn find_owner(&mut self) {
+        let mut members = self.members.values();
+        if members.any(|member| member.role() == GroupRole::Owner) {
+            return;
+        }
+        let rank = |member: &&mut MemberRow| (member.joining() != Joining::Asked, member.role());
+        if let Some(member) = self.members.values_mut().rev().max_by_key(rank) {
+            member.set_role(GroupRole::Owner);
+        }
+    }
+
+    /// Counts a change that all members are told of. False if there were too many. Users who join by an invitation have a budget of their own,
+    /// so that one who joins and leaves for ever does not stop the members' changes.
+    pub(super) fn pay(&mut self, now_ms: u64, joins: bool) -> bool {
+        let price_ms = CHANGE_MS * self.members.len() as u64;
+        let paid_until_ms = if joins {
+            &mut self.row.joins_paid_until_ms
+        } else {
+            &mut self.row.paid_until_ms
+        };
+        let paid_ms = now_ms.max(*paid_until_ms);
+        *paid_until_ms = paid_ms.saturating_add(price_ms);
+        paid_ms <= now_ms.saturating_add(CHANGES_AT_ONCE_MS)
+    }
+
+    /// What the members hear of a change. `None` if they hear nothing: users who were only asked are none of their business.
+    pub(super) fn news_since(&self, before: &Self, told: GroupNotice) -> Option<GroupNotice> {
+        let is_known = |member: &&MemberRow| member.joining() == Joining::Done;
+        let gone = before.members.iter();
+        let gone = gone.filter(|(number, _)| !self.members.contains_key(number));
+        let removed = gone.map(|(_, member)| member).filter(is_known);
+        let given = self.members.iter().filter(|(number, member)| {
+            let before = before.members.get(number);
+            before.is_some_and(|before| before.role != member.role)
+        });
+        let roles = given
+            .map(|(_, member)| member)
+            .filter(is_known)
+            .map(shown_member);
+        let told = GroupNotice {
+            removed: removed.map(|member| member.user.clone()).collect(),
+            roles: roles.collect(),
+            ..told
+        };
+        let is_news = told.has_new_picture
+            || !(told.removed.is_empty() && told.roles.is_empty())
+            || self.row.name != before.row.name
+            || self.row.only_admins_post != before.row.only_admins_post;
+        is_news.then_some(told)
+    }
+}
