@@ -5,32 +5,22 @@
  * of the page, of the connection and of any node. Everything is read from the store; `subscribe` says when to read again.
  */
 
-import { type Client, createClient, ConnectError, type Interceptor } from '@connectrpc/connect'
-import { createGrpcWebTransport } from '@connectrpc/connect-web'
-import { keepContact, sentNow, textOf } from './core/inbox.js'
-import { drop, load } from './core/files.js'
-import { attach, type Attachment, type Draft, write } from './core/outbox.js'
-import type { Outgoing } from './core/session.js'
-import {
-  type Account,
-  type Chat,
-  isGroup,
-  keep,
-  type Message,
-  type Person,
-  type Sent,
-  type Store,
-  value,
-  type Writer,
-} from './core/store.js'
-import { Accounts } from './gen/roost/accounts/v1/accounts_pb.js'
-import { Code, ErrorSchema } from './gen/roost/v1/messaging_pb.js'
-import { credential } from './files.js'
+import { type Calls, callsOf, Refusal } from './accounts.js'
+import { type Answer, Bot } from './bot.js'
+import { textOf } from './core/body.js'
+import { chatOf, remove } from './core/chats.js'
+import { load } from './core/files.js'
+import { noteOtherDevice } from './core/gaps.js'
+import { keepContact } from './core/inbox.js'
+import { type Attachment, type Draft, write, writeAgain } from './core/outbox.js'
+import { type Account, type Chat, keep, type Message, type Person, type Reader, type Store, value, type Writer } from './core/store.js'
+import type { FoundContact } from './gen/roost/accounts/v1/accounts_pb.js'
+import { Code } from './gen/roost/v1/messaging_pb.js'
 import { Link } from './link.js'
 import type { ConnectionState, Owner, Told } from './owner.js'
+import { People } from './people.js'
 
-/** What a program answers. */
-export type Answer = Draft | string | undefined | void
+export { type Answer, Refusal }
 
 /** What has changed. */
 export type Change = Extract<Told, { is: 'changed' | 'typing' | 'presence' | 'progress' | 'connection' }> | { is: 'account' }
@@ -42,9 +32,7 @@ export interface ChatEntry extends Chat {
 }
 
 /** A message with its tick. */
-export interface MessageEntry extends Message {
-  sent?: Sent
-}
+export type MessageEntry = Message
 
 export interface Options {
   /** Nodes of the cluster, as URLs. */
@@ -53,19 +41,8 @@ export interface Options {
   /** Decides which page is connected. It is called with the function that hears the other pages. */
   owner: (hear: (told: Told) => void) => Owner
   connect?: (url: string) => WebSocket
-}
-
-/** A refusal of the server. `code` is one of `Code`. */
-export class Refusal extends Error {
-  override name = 'Refusal'
-  constructor(
-    readonly code: Code,
-    message: string,
-    /** How long to wait before the next attempt. 0: no hint. */
-    readonly retryAfterMs: number,
-  ) {
-    super(message)
-  }
+  /** For a service worker: its session never displaces that of a page. */
+  isBackground?: boolean
 }
 
 /** What `requestPin` returns, and `signUp` needs. */
@@ -74,22 +51,24 @@ export interface PinRequest {
   secret: Uint8Array
 }
 
-/** How long a name and picture are shown before they are asked for again. */
-const PERSON_AGE_MAX_MS = 24 * 60 * 60 * 1000
+type Work = (rows: Writer, account: Account) => Promise<void>
 
-/** How many messages of a chat a search looks at. */
-const SEARCHED_MAX = 5_000
+/** How many messages a search reads in one transaction. Writes wait for that transaction. */
+const SEARCH_PAGE = 500
 
 export class Roost {
   /** The calls for accounts, groups and contacts. See `proto/roost/accounts/v1/accounts.proto`. */
-  readonly accounts: Client<typeof Accounts>
+  readonly accounts: Calls
   readonly #options: Options
   readonly #owner: Owner
+  readonly #people: People
+  readonly #bots = new Set<Bot>()
   readonly #listeners = new Set<(change: Change) => void>()
   #account?: Account
   #link?: Link
   #connection: ConnectionState = { is: 'offline' }
-  #asked = new Set<string>()
+  /** It is aborted when the device gets an account, or loses it. */
+  #accountChange = new AbortController()
   /** The devices that people use now. */
   readonly #online = new Map<string, Set<number>>()
   #isPresent = false
@@ -98,17 +77,16 @@ export class Roost {
     this.#options = options
     this.#account = account
     this.#owner = options.owner((told) => this.#hear(told))
-    const authorize: Interceptor = (next) => (request) => {
-      if (this.#account) request.header.set('authorization', `Basic ${credential(this.#account)}`)
-      return next(request)
-    }
-    const transport = createGrpcWebTransport({
-      baseUrl: options.nodes[0] ?? '',
-      interceptors: [authorize],
-      fetch: (address, init) => this.#fetch(String(address), init),
+    this.accounts = callsOf(options.nodes, () => this.#account)
+    this.#people = new People({
+      calls: this.accounts,
+      isOnline: () => this.#connection.is === 'online',
+      write: (chats, work) => this.#change(chats, work),
     })
-    this.accounts = refusing(createClient(Accounts, transport))
-    this.#owner.own((lost) => this.#connect(lost))
+    this.#owner.own((lost) => this.#own(lost))
+    this.#owner.tell({ is: 'opened' })
+    // Another page may have signed up since `open` has read the account.
+    this.#hear({ is: 'account' })
   }
 
   /** Opens the device of this store, which may have no account yet, and connects it. */
@@ -132,9 +110,9 @@ export class Roost {
   }
 
   /** Sends a PIN to a phone. */
-  async requestPin(phone: string): Promise<PinRequest> {
+  async requestPin(phone: string, country = ''): Promise<PinRequest> {
     const secret = random(32)
-    const { user } = await this.accounts.requestPin({ phone, secret })
+    const { user } = await this.accounts.requestPin({ phone, secret, country })
     return { user, secret }
   }
 
@@ -149,143 +127,91 @@ export class Roost {
   async link(user: string, code: string, deviceName: string): Promise<Account> {
     const key = await this.#keyFor(user)
     const { device } = await this.accounts.linkDevice({ user, code, deviceName, key })
+    await this.#options.store.write(noteOtherDevice)
     return this.#enter({ user, device, key, deviceName })
   }
 
   /** Removes this device from the account, and deletes everything that is stored here. */
   async signOut(): Promise<void> {
-    const account = this.#account
-    if (account && this.#connection.is !== 'ended') {
-      await this.accounts.removeDevice({ name: account.deviceName })
+    if (this.#account && this.#connection.is !== 'ended') {
+      await this.#removeDevice().catch((error) => {
+        // The device is removed already, for instance by a call whose answer was lost.
+        if (!(error instanceof Refusal && error.code === Code.UNAUTHENTICATED)) throw error
+      })
     }
-    this.#owner.close()
     await this.#options.store.erase()
-    this.#account = undefined
-    this.#emit({ is: 'account' })
+    this.#setAccount(undefined)
+    this.#owner.tell({ is: 'account' })
+  }
+
+  /** The phone numbers that have an account. Without `country`, numbers without a country code are of this user's country. */
+  async findContacts(phones: string[], country = ''): Promise<FoundContact[]> {
+    return (await this.accounts.findContacts({ phones, country })).contacts
   }
 
   /** All chats, the latest first. */
   async chats(): Promise<ChatEntry[]> {
-    const chats = await this.#options.store.read(async (rows) => {
-      const chats = await rows.scan('chats')
-      return Promise.all(chats.map((chat) => this.#entry(rows as Writer, chat)))
-    })
-    for (const { id, person } of chats) this.#ask(id, person)
+    const chats = await this.#options.store.read(async (rows) => Promise.all((await rows.scan('chats')).map((chat) => entryOf(rows, chat))))
+    for (const { id, person } of chats) this.#people.want(id, person)
     return chats.sort((a, b) => Number(!!b.isPinned) - Number(!!a.isPinned) || b.atMs - a.atMs)
   }
 
   async chat(id: string): Promise<ChatEntry> {
-    const entry = await this.#options.store.read(async (rows) => {
-      const chat = (await rows.get('chats', id)) ?? { id, atMs: 0, unread: 0 }
-      return this.#entry(rows as Writer, chat)
-    })
-    this.#ask(id, entry.person)
+    const entry = await this.#options.store.read(async (rows) => entryOf(rows, await chatOf(rows, id, 0)))
+    this.#people.want(id, entry.person)
     return entry
   }
 
   /** The last messages of a chat, or the last ones before the message with the order `before`. The oldest comes first. */
   async messages(chat: string, limit: number, before = Infinity): Promise<MessageEntry[]> {
-    const last = before === Infinity ? Infinity : before - 1
-    return this.#options.store.read(async (rows) => {
-      const row = await rows.get('chats', chat)
-      const range = { first: [chat], last: [chat, last], isBackwards: true, limit }
-      const messages = await rows.scan('messages', range)
-      return messages.reverse().map((message) => ({ ...message, sent: sentNow(message, row) }))
-    })
+    const range = { first: [chat], last: [chat, before - 1], isBackwards: true, limit }
+    return (await this.#options.store.read((rows) => rows.scan('messages', range))).reverse()
   }
 
   /** The first messages of a chat from the one with the order `from` on. */
   async messagesFrom(chat: string, from: number, limit: number): Promise<MessageEntry[]> {
-    return this.#options.store.read(async (rows) => {
-      const row = await rows.get('chats', chat)
-      const messages = await rows.scan('messages', { first: [chat, from], last: [chat, Infinity], limit })
-      return messages.map((message) => ({ ...message, sent: sentNow(message, row) }))
-    })
+    return this.#options.store.read((rows) => rows.scan('messages', { first: [chat, from], last: [chat, Infinity], limit }))
   }
 
-  /** The latest messages that contain some words, at most `max`. */
-  async search(term: string, max: number): Promise<MessageEntry[]> {
+  /** The latest messages that contain some words, at most `max`. The search ends early if `signal` is aborted. */
+  async search(term: string, max: number, signal?: AbortSignal): Promise<MessageEntry[]> {
     const wanted = term.toLocaleLowerCase()
-    const found = await this.#options.store.read(async (rows) => {
-      const found: Message[] = []
-      for (const { id } of await rows.scan('chats')) {
-        const range = { first: [id], last: [id, Infinity], isBackwards: true, limit: SEARCHED_MAX }
-        for (const message of await rows.scan('messages', range)) {
-          if (textOf(message.content).toLocaleLowerCase().includes(wanted)) found.push(message)
-        }
-      }
-      return found
-    })
-    return found.sort((a, b) => b.atMs - a.atMs).slice(0, max)
+    let found: Message[] = []
+    for (let first: [string, number] | undefined = ['', 0]; first && !signal?.aborted; ) {
+      const range = { first, limit: SEARCH_PAGE }
+      const page: Message[] = await this.#options.store.read((rows) => rows.scan('messages', range))
+      found.push(...page.filter(({ content }) => textOf(content).toLocaleLowerCase().includes(wanted)))
+      found = found.sort((a, b) => b.atMs - a.atMs).slice(0, max)
+      const last = page.at(-1)
+      first = last && [last.chat, last.order + 1]
+    }
+    return found
   }
 
   /** Stores a message or a file, and sends it as soon as there is a connection. */
   async send(chat: string, draft: Draft | Attachment | string): Promise<void> {
-    const account = this.#account
-    if (!account) throw new Error('this device has no account')
     const what = typeof draft === 'string' ? { is: 'text' as const, text: draft } : draft
-    const id = crypto.randomUUID()
-    await this.#options.store.write<unknown>((rows) =>
-      what.is === 'file'
-        ? attach(rows, account, chat, what, id, Date.now())
-        : write(rows, account, chat, what, id, Date.now()),
-    )
-    this.#changed(chat)
-    this.#wake()
+    await this.#write(chat, (rows, account) => write(rows, account, chat, what, crypto.randomUUID(), Date.now()))
   }
 
   /**
-   * Answers the messages of others, one after the other, with what `work` returns; nothing is no answer. The answer is stored together with
-   * the note that it was given, so each message gets one, also after a crash. Returns the function that ends it.
+   * Answers the messages of others, one after the other, with what `work` returns; nothing is no answer, and neither is an exception.
+   * Each message gets one answer, also after a crash. Returns the function that ends it.
    */
   answer(work: (message: MessageEntry) => Answer | Promise<Answer>): () => void {
-    let last = Promise.resolve()
-    let isOver = false
-    const check = (chats: string[]): void => {
-      last = last.then(async () => {
-        for (const chat of chats) while (!isOver && (await this.#answerNext(chat, work)));
-      })
-      last.catch((error) => console.error('Roost answers no more messages', error))
-    }
-    void this.chats().then((chats) => check(chats.map(({ id }) => id)))
-    const end = this.subscribe((change) => change.is === 'changed' && check(change.chats))
+    const { store } = this.#options
+    const bot = new Bot({ store, work, write: (chat, change) => this.#write(chat, change) })
+    this.#bots.add(bot)
+    void store.read((rows) => rows.scan('chats')).then((chats) => bot.check(chats.map(({ id }) => id)))
     return () => {
-      isOver = true
-      end()
+      this.#bots.delete(bot)
+      bot.end()
     }
   }
 
-  /** Returns false if there is nothing to answer. */
-  async #answerNext(chat: string, work: (message: MessageEntry) => Answer | Promise<Answer>): Promise<boolean> {
-    const account = this.#account
-    const next = await this.#options.store.read(async (rows) => {
-      const from = (await rows.get('chats', chat))?.answeredTo ?? 0
-      const messages = await rows.scan('messages', { first: [chat, from + 1], last: [chat, Infinity] })
-      return messages.find(({ isMine, content }) => !isMine && 'text' in content)
-    })
-    if (!account || !next) return false
-    const answer = await work(next)
-    const id = crypto.randomUUID()
-    await this.#options.store.write(async (rows) => {
-      if (answer) await write(rows, account, chat, typeof answer === 'string' ? { is: 'text', text: answer } : answer, id, Date.now())
-      const row = await rows.get('chats', chat)
-      if (row) rows.put('chats', { ...row, answeredTo: next.order, unread: 0 })
-    })
-    this.#changed(chat)
-    this.#wake()
-    return true
-  }
-
-  /** Sends a refused message again, as a new one. */
-  async sendAgain(message: Message): Promise<void> {
-    const { chat, content } = message
-    const file = await this.file(message)
-    if (content.is === 'text') await this.send(chat, content.text)
-    else if (content.is === 'file' && file) {
-      const { name, preview } = content.file
-      await this.send(chat, { is: 'file', content: file, name, preview, text: content.text })
-    } else return
-    await this.remove(message)
+  /** Sends a refused or expired message again, as a new one. */
+  async sendAgain({ chat, order }: Message): Promise<void> {
+    await this.#write(chat, (rows, account) => writeAgain(rows, account, chat, order, crypto.randomUUID(), Date.now()))
   }
 
   /** The file of a message, if this device has it. */
@@ -296,50 +222,31 @@ export class Roost {
 
   /** Loads the file of a message. Pictures are loaded without this. */
   async load({ chat, order, content }: Message): Promise<void> {
-    if (content.is !== 'file') return
-    await this.#options.store.write(async (rows) => load(rows, chat, order, content.file))
-    this.#changed(chat)
-    this.#wake()
+    if (content.is === 'file' && content.file.id) await this.#write(chat, async (rows) => load(rows, chat, order, content.file))
   }
 
   /** Deletes a message on this device only. One that is not sent yet is not sent any more. */
   async remove({ chat, order }: Pick<Message, 'chat' | 'order'>): Promise<void> {
-    await this.#options.store.write(async (rows) => {
-      const message = await rows.get('messages', [chat, order])
-      if (message) await drop(rows, message)
-      rows.delete('outbox', [chat, order])
-      rows.delete('messages', [chat, order])
-    })
-    this.#changed(chat)
-    this.#wake()
+    await this.#write(chat, (rows) => remove(rows, chat, order))
   }
 
   /** The person has seen all messages of a chat. */
   async markRead(chat: string): Promise<void> {
-    const isNew = await this.#options.store.write(async (rows) => {
-      const row = await rows.get('chats', chat)
-      if (!row || row.unread === 0) return false
-      rows.put('chats', { ...row, unread: 0 })
-      return true
-    })
-    if (!isNew) return
-    this.#changed(chat)
-    this.#wake()
+    // Without this check, a page that marks each change as read would never rest.
+    if (!(await this.#options.store.read((rows) => rows.get('chats', chat)))?.unread) return
+    await this.#write(chat, async (rows) => rows.put('chats', { ...(await chatOf(rows, chat, Date.now())), unread: 0 }))
   }
 
   /** Changes what this device keeps about a chat. */
   async change(chat: string, change: Partial<Pick<Chat, 'draft' | 'isPinned' | 'isMuted' | 'isArchived' | 'isAsking' | 'hasLeft'>>): Promise<void> {
-    await this.#options.store.write(async (rows) => {
-      const row = (await rows.get('chats', chat)) ?? { id: chat, atMs: Date.now(), unread: 0 }
-      rows.put('chats', { ...row, ...change })
-    })
-    this.#changed(chat)
+    await this.#change([chat], async (rows) => rows.put('chats', { ...(await chatOf(rows, chat, Date.now())), ...change }))
+    // A stranger gets a read mark only when accepted.
+    if (change.isAsking === false) this.#tell({ is: 'work', chat })
   }
 
   /** Tells a person, or a group, that this user is writing. It may be lost. */
   typing(chat: string, isTyping: boolean): void {
-    if (this.#link) this.#link.tellTyping(chat, isTyping)
-    else this.#owner.tell({ is: 'tell-typing', chat, isTyping })
+    this.#tell({ is: 'tell-typing', chat, isTyping })
   }
 
   /** Whether a person is there now, as far as this user may see it. `askPresence` finds out. */
@@ -352,7 +259,7 @@ export class Roost {
     this.#tellPresence(this.#isPresent, user)
   }
 
-  /** Tells those who may see it whether somebody uses this page. */
+  /** Tells the contacts that may see it whether a person uses this page. */
   present(isPresent: boolean): void {
     this.#isPresent = isPresent
     this.#tellPresence(isPresent)
@@ -362,7 +269,7 @@ export class Roost {
   async waiting(): Promise<number> {
     return this.#options.store.read(async (rows) => {
       const [queued, transfers] = [await rows.scan('outbox'), await rows.scan('transfers')]
-      return queued.length + transfers.filter(({ is }) => is === 'upload').length
+      return queued.filter(({ statusOf }) => !statusOf).length + transfers.filter(({ is }) => is === 'upload').length
     })
   }
 
@@ -372,52 +279,41 @@ export class Roost {
   }
 
   close(): void {
+    this.#connection = { is: 'offline' }
+    for (const bot of this.#bots) bot.end()
+    this.#people.forget()
     this.#owner.close()
     this.#options.store.close()
   }
 
-  async #entry(rows: Writer, chat: Chat): Promise<ChatEntry> {
-    const person = await rows.get('people', chat.id)
-    const last = chat.last === undefined ? undefined : await rows.get('messages', [chat.id, chat.last])
-    return { ...chat, person, lastMessage: last && { ...last, sent: sentNow(last, chat) } }
+  /** Changes a chat, and sends what is new in it. */
+  async #write(chat: string, work: Work): Promise<void> {
+    if (!(await this.#change([chat], work))) throw new Error('this device has no account')
+    this.#tell({ is: 'work', chat })
   }
 
-  /** Asks for the name and picture of a person or group, if they are missing or old. */
-  #ask(id: string, person: Person | undefined): void {
-    if (!this.#account || this.#asked.has(id) || this.#connection.is !== 'online') return
-    if (person && Date.now() - person.atMs < PERSON_AGE_MAX_MS) return
-    this.#asked.add(id)
-    void this.#learn(id).catch(() => {}).finally(() => this.#asked.delete(id))
-  }
-
-  async #learn(id: string): Promise<void> {
-    const { picture, pictureType, name } = await this.accounts.getProfile({ user: id })
-    const group = isGroup(id) ? (await this.accounts.getGroup({ group: id })).name : ''
-    const fresh = { id, name: name || group, atMs: Date.now() }
-    await this.#options.store.write(async (rows) => {
-      const shown = picture.length > 0 ? { picture, pictureType } : { picture: undefined }
-      rows.put('people', { ...(await rows.get('people', id)), ...fresh, ...shown })
+  /** Returns false, and stores nothing, if there is no account: another page may have signed out. */
+  async #change(chats: string[], work: Work): Promise<boolean> {
+    const isStored = await this.#options.store.write(async (rows) => {
+      const account = await value(rows, 'account')
+      if (account) await work(rows, account)
+      return account !== undefined
     })
-    this.#changed(id)
+    if (isStored && chats.length > 0) this.#tell({ is: 'changed', chats })
+    return isStored
   }
 
-  /** Asks the first node, and the next ones if it does not answer. Calls may be repeated: see docs/PROTOCOL.md. */
-  async #fetch(address: string, init?: RequestInit): Promise<Response> {
-    const [first = '', ...others] = this.#options.nodes
-    try {
-      return await fetch(address, init)
-    } catch (error) {
-      for (const node of others) {
-        const answer = await fetch(address.replace(first, node), init).catch(() => undefined)
-        if (answer) return answer
-      }
-      throw error
-    }
+  /** Another device may have renamed this one. */
+  async #removeDevice(): Promise<void> {
+    const { devices } = await this.accounts.listDevices({})
+    await this.accounts.removeDevice({ name: devices.find(({ isCaller }) => isCaller)?.name })
   }
 
   /** The key of a device that is being added. It is stored before it is sent, so that a repeated call has the same one. */
   async #keyFor(user: string): Promise<Uint8Array<ArrayBuffer>> {
     return this.#options.store.write(async (rows) => {
+      // The cursor of one account would acknowledge the messages of another one.
+      if (await value(rows, 'account')) throw new Error('this device has an account: sign out first')
       const joining = await value(rows, 'joining')
       const key = joining?.user === user ? joining.key : random(32)
       keep(rows, 'joining', { user, key })
@@ -426,51 +322,72 @@ export class Roost {
   }
 
   async #enter(account: Account): Promise<Account> {
-    const { store } = this.#options
+    const { store, nodes } = this.#options
     await store.write(async (rows) => {
       keep(rows, 'account', account)
       rows.delete('values', 'joining')
     })
-    this.#account = account
-    // The people whom this user knows are no strangers to this device.
-    const { contacts } = await this.accounts.listContacts({}).catch(() => ({ contacts: [] }))
+    // The people whom this user knows are no strangers to this device. Without the list, they are shown as strangers at first.
+    const { contacts } = await callsOf(nodes, () => account).listContacts({}).catch(() => ({ contacts: [] }))
     await store.write(async (rows) => {
       for (const contact of contacts) await keepContact(rows, contact)
     })
-    this.#emit({ is: 'account' })
-    this.#entered?.()
+    this.#setAccount(account)
+    this.#owner.tell({ is: 'account' })
     return account
   }
 
-  #entered?: () => void
+  #setAccount(account: Account | undefined): void {
+    if (account?.user === this.#account?.user && account?.device === this.#account?.device) return
+    this.#account = account
+    this.#accountChange.abort()
+    this.#accountChange = new AbortController()
+    this.#people.forget()
+    if (!account) this.#hear({ is: 'connection', state: { is: 'offline' } })
+    this.#emit({ is: 'account' })
+  }
 
-  async #connect(lost: AbortSignal): Promise<void> {
-    const ended = new Promise<void>((resolve) => lost.addEventListener('abort', () => resolve()))
-    if (!this.#account) {
-      await Promise.race([ended, new Promise<void>((resolve) => (this.#entered = resolve))])
+  /** Connects each account that this device gets, for as long as this page owns the session. */
+  async #own(owned: AbortSignal): Promise<void> {
+    const { store, nodes, isBackground, connect = (url) => new WebSocket(url) } = this.#options
+    while (!owned.aborted) {
+      const account = this.#account
+      const replaced = new AbortController()
+      const change = this.#accountChange.signal
+      const lost = AbortSignal.any([owned, change, replaced.signal])
+      const ended = new Promise((resolve) => lost.addEventListener('abort', resolve))
+      const link = account && new Link({ store, account, nodes, lost, connect, isBackground, tell: (told) => this.#tell(told) })
+      this.#link = link
+      link?.tellPresence(this.#isPresent)
+      // After a final goodbye the lock stays with this page, so that no other one tries the same in vain.
+      if (!link || (await link.run())) await ended
+      if (this.#link === link) this.#link = undefined
+      if (lost.aborted) continue
+      // The store has another account, or another holder. In the second case the page queues for the lock again.
+      replaced.abort()
+      await this.#readAccount()
+      if (!change.aborted) return
     }
-    const account = this.#account ?? (await this.#options.store.read((rows) => value(rows, 'account')))
-    if (lost.aborted || !account) return
-    const { store, nodes, connect = (url) => new WebSocket(url) } = this.#options
-    const tell = (told: Told): void => {
-      this.#hear(told)
-      this.#owner.tell(told)
-    }
-    this.#link = new Link({ store, account, nodes, tell, lost, connect })
-    this.#link.tellPresence(this.#isPresent)
-    try {
-      await this.#link.run()
-      // The lock stays with this page, so that no other one tries the same in vain.
-      await ended
-    } finally {
-      this.#link = undefined
-    }
+  }
+
+  async #readAccount(): Promise<void> {
+    this.#setAccount(await this.#options.store.read((rows) => value(rows, 'account')))
+  }
+
+  /** Tells this page and the others. */
+  #tell(told: Told): void {
+    this.#owner.tell(told)
+    this.#hear(told)
   }
 
   #hear(told: Told): void {
     switch (told.is) {
+      case 'opened':
+        return this.#link?.report()
+      case 'account':
+        return void this.#readAccount().catch((error) => console.error('Roost cannot read its account', error))
       case 'work':
-        return this.#link?.wake()
+        return this.#link?.wake(told.chat)
       case 'tell-typing':
         return this.#link?.tellTyping(told.chat, told.isTyping)
       case 'tell-presence':
@@ -488,8 +405,11 @@ export class Roost {
       case 'connection':
         this.#connection = told.state
         if (told.state.is !== 'online') this.#online.clear()
+        this.#people.wake()
         return this.#emit(told)
       case 'changed':
+        for (const bot of this.#bots) bot.check(told.chats)
+        return this.#emit(told)
       case 'typing':
       case 'progress':
         return this.#emit(told)
@@ -504,42 +424,23 @@ export class Roost {
     this.#owner.tell({ is: 'tell-presence', isOnline, to })
   }
 
-  #wake(): void {
-    if (this.#link) this.#link.wake()
-    else this.#owner.tell({ is: 'work' })
-  }
-
-  #changed(chat: string): void {
-    const told: Told = { is: 'changed', chats: [chat] }
-    this.#owner.tell(told)
-    this.#emit(told)
-  }
-
+  /** An exception of a listener must not look like a failure of the store. */
   #emit(change: Change): void {
-    for (const listener of this.#listeners) listener(change)
+    for (const listener of this.#listeners) {
+      try {
+        listener(change)
+      } catch (error) {
+        console.error('A listener of Roost has failed', error)
+      }
+    }
   }
 }
 
-/** The same calls, whose errors are refusals of the server. */
-function refusing(client: Client<typeof Accounts>): Client<typeof Accounts> {
-  return new Proxy(client, {
-    get(target, name) {
-      const call: unknown = Reflect.get(target, name)
-      if (typeof call !== 'function') return call
-      return (...options: unknown[]) => Promise.resolve(call.apply(target, options)).catch((error) => Promise.reject(refusalOf(error)))
-    },
-  })
-}
-
-function refusalOf(error: unknown): unknown {
-  if (!(error instanceof ConnectError)) return error
-  const [refused] = error.findDetails(ErrorSchema)
-  if (!refused) return new Refusal(Code.UNAVAILABLE, error.rawMessage, 0)
-  return new Refusal(refused.code, refused.message, Number(refused.retryAfterMs))
+async function entryOf(rows: Reader, chat: Chat): Promise<ChatEntry> {
+  const lastMessage = chat.last === undefined ? undefined : await rows.get('messages', [chat.id, chat.last])
+  return { ...chat, person: await rows.get('people', chat.id), lastMessage }
 }
 
 function random(bytes: number): Uint8Array<ArrayBuffer> {
   return crypto.getRandomValues(new Uint8Array(bytes))
 }
-
-export type { Outgoing }

@@ -28,8 +28,8 @@ export interface FilesOptions {
   lost: AbortSignal
   /** Changes the store if this page still owns the session. */
   write: <Result>(work: (rows: Writer) => Promise<Result>) => Promise<Result>
-  /** A message can be sent. */
-  onReady: () => void
+  /** A message of this chat can be sent. */
+  onReady: (chat: string) => void
 }
 
 /** The server has refused a request. */
@@ -57,6 +57,7 @@ export class Files {
   /** Begins what is to do. `isBack` ends all pauses, because the network is back. */
   async wake(isBack = false): Promise<void> {
     const { store, lost } = this.#options
+    if (lost.aborted) return
     if (isBack) this.#paused.forEach((pause) => (pause.untilMs = 0))
     const transfers = await store.read((rows) => rows.scan('transfers'))
     if (lost.aborted) return
@@ -83,7 +84,7 @@ export class Files {
     } catch (error) {
       if (this.#options.lost.aborted) return
       const failures = (this.#paused.get(lane)?.failures ?? 0) + 1
-      // A device that may not log in waits until somebody looks at the page again.
+      // A device that may not log in waits until a person looks at the page again.
       const isOut = error instanceof Refused && error.code === Code.UNAUTHENTICATED
       const pause = isOut ? Infinity : Math.min(PAUSE_MS.first * 2 ** failures, PAUSE_MS.longest)
       this.#paused.set(lane, { failures, untilMs: Date.now() + pause })
@@ -143,7 +144,7 @@ export class Files {
     }
     const place = id
     await write((rows) => uploaded(rows, transfer, place, digest))
-    onReady()
+    onReady(transfer.chat)
   }
 
   /** How much of an upload the server has. Nothing if it has forgotten the upload. */

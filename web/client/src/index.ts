@@ -6,10 +6,9 @@ import { openIndexedDb } from './indexeddb.js'
 import { browserOwner } from './owner.js'
 
 export * from './client.js'
-export { isPicture } from './core/files.js'
+export { isPicture, textOf } from './core/body.js'
 export { type Attachment, NotSentYet, type Draft } from './core/outbox.js'
-export { textOf } from './core/inbox.js'
-export { isGroup, type Account, type Chat, type Content, type FileInfo, type Message, type Person, type Sent } from './core/store.js'
+export { isGroup, ROOST_CHAT, type Account, type AccountChange, type Chat, type Content, type FileInfo, type Message, type Person, type Sent } from './core/store.js'
 export { PushService } from './gen/roost/accounts/v1/accounts_pb.js'
 export { Code, GroupRole, Subscription } from './gen/roost/v1/messaging_pb.js'
 export type { ConnectionState } from './owner.js'
@@ -20,9 +19,10 @@ export async function open(options: Partial<Options> & { name?: string } = {}): 
   const name = options.name ?? 'roost'
   const store = options.store ?? (await openIndexedDb(name))
   const nodes = options.nodes ?? (await findNodes(store))
-  const roost = await Roost.open({ owner: (hear) => browserOwner(name, hear), ...options, nodes, store })
+  const isBackground = typeof document === 'undefined'
+  const roost = await Roost.open({ owner: (hear) => browserOwner(name, hear), isBackground, ...options, nodes, store })
   addEventListener('online', () => roost.check())
-  if (typeof document !== 'undefined') document.addEventListener('visibilitychange', () => roost.check())
+  if (!isBackground) document.addEventListener('visibilitychange', () => roost.check())
   return roost
 }
 

@@ -5,35 +5,39 @@ import { KEYS, type Key, type Range, type Store, type Table, type Tables, type W
 
 const TABLES = Object.keys(KEYS) as Table[]
 
-/** Opens the database `name`. `onClosing` is called when another page needs a newer version, or the browser has closed it. */
-export async function openIndexedDb(name = 'roost', onClosing: () => void = () => {}): Promise<Store> {
-  const database = await openDB(name, 2, {
+/** Opens the database `name`. */
+export async function openIndexedDb(name = 'roost'): Promise<Store> {
+  return new IndexedDb(name, await connect(name))
+}
+
+async function connect(name: string): Promise<IDBPDatabase> {
+  const database = await openDB(name, 3, {
     upgrade(database) {
-      for (const table of [...database.objectStoreNames]) database.deleteObjectStore(table)
-      for (const table of TABLES) {
+      for (const table of TABLES.filter((table) => !database.objectStoreNames.contains(table))) {
         const key = KEYS[table]
         database.createObjectStore(table, { keyPath: typeof key === 'string' ? key : [...key] })
       }
     },
-    blocking() {
-      database.close()
-      onClosing()
-    },
-    terminated: onClosing,
+    // Another page needs a newer version.
+    blocking: () => database.close(),
   })
-  return new IndexedDb(database)
+  return database
 }
 
 class IndexedDb implements Store {
-  constructor(private readonly database: IDBPDatabase) {}
+  #isClosed = false
+
+  constructor(
+    private readonly name: string,
+    private database: IDBPDatabase,
+  ) {}
 
   async read<Result>(work: (rows: Writer) => Promise<Result>): Promise<Result> {
-    return work(new Rows(this.database.transaction(TABLES, 'readonly')))
+    return work(new Rows(await this.#begin('readonly')))
   }
 
   async write<Result>(work: (rows: Writer) => Promise<Result>): Promise<Result> {
-    // By default, Chromium reports a transaction as complete before it is on the disk.
-    const transaction = this.database.transaction(TABLES, 'readwrite', { durability: 'strict' })
+    const transaction = await this.#begin('readwrite')
     const rows = new Rows(transaction)
     try {
       const result = await work(rows)
@@ -59,7 +63,21 @@ class IndexedDb implements Store {
   }
 
   close(): void {
+    this.#isClosed = true
     this.database.close()
+  }
+
+  async #begin(mode: 'readonly' | 'readwrite'): Promise<Transaction> {
+    // By default, Chromium reports a transaction as complete before it is on the disk.
+    const begin = () => this.database.transaction(TABLES, mode, { durability: 'strict' })
+    try {
+      return begin()
+    } catch (error) {
+      if (this.#isClosed) throw error
+      // Safari closes the connections of pages in the background.
+      this.database = await connect(this.name)
+      return begin()
+    }
   }
 }
 

@@ -7,6 +7,7 @@
  */
 
 import { open, readFile, rename, rm } from 'node:fs/promises'
+import { dirname } from 'node:path'
 import { deserialize, serialize } from 'node:v8'
 import { crc32 } from 'node:zlib'
 import { type FileContent, KEYS, type Key, type Range, type Store, type Table, type Tables, type Writer } from './core/store.js'
@@ -24,12 +25,10 @@ export async function openLog(path: string): Promise<Store> {
   const { changes, end } = await load(path)
   for (const change of changes) apply(tables, change)
   const rows = [...tables].flatMap(([table, rows]) => rows.all().map(([key, row]) => ({ table, key, row })))
-  if (changes.length > CHANGES_PER_ROW_MAX * (rows.length + 100)) {
-    await rewrite(path, rows)
-    return new Log(path, tables, await open(path, 'a'))
-  }
-  const file = await open(path, 'a')
-  await file.truncate(end)
+  const isWasteful = changes.length > CHANGES_PER_ROW_MAX * (rows.length + 100)
+  if (isWasteful) await rewrite(path, rows)
+  const file = await openSynced(path)
+  if (!isWasteful) await file.truncate(end)
   return new Log(path, tables, file)
 }
 
@@ -70,7 +69,7 @@ class Log implements Store {
       await this.file.close()
       await rm(this.path)
       for (const rows of this.tables.values()) rows.clear()
-      this.file = await open(this.path, 'a')
+      this.file = await openSynced(this.path)
     })
   }
 
@@ -240,21 +239,33 @@ async function load(path: string): Promise<{ changes: Change[]; end: number }> {
   while (at + HEAD_BYTES <= bytes.length) {
     const end = at + HEAD_BYTES + bytes.readUInt32LE(at)
     const body = bytes.subarray(at + HEAD_BYTES, end)
-    if (end > bytes.length) break
+    // After a loss of power, a file may end with zeros.
+    if (end > bytes.length || (body.length === 0 && bytes.subarray(at).every((byte) => byte === 0))) break
     if (crc32(body) !== bytes.readUInt32LE(at + 4)) {
       if (end === bytes.length) break
       throw new Error(`${path} is damaged at byte ${at}`)
     }
-    changes.push(...(deserialize(body) as Change[]).map(round))
+    // The bytes in a row are a view of what is deserialized, and each read clones all of that. So the record is copied.
+    for (const change of deserialize(new Uint8Array(body)) as Change[]) changes.push(round(change))
     at = end
   }
   return { changes, end: at }
 }
 
+/** Opens the file for appending. The name of a new file survives a loss of power only when its directory is synced. */
+async function openSynced(path: string): ReturnType<typeof open> {
+  const file = await open(path, 'a')
+  // Windows cannot sync a directory.
+  if (process.platform === 'win32') return file
+  const directory = await open(dirname(path), 'r')
+  await directory.sync().finally(() => directory.close())
+  return file
+}
+
 async function rewrite(path: string, rows: Change[]): Promise<void> {
   const unfinished = `${path}.new`
   const file = await open(unfinished, 'w')
-  await file.writeFile(record(await flat(rows)))
+  await file.writeFile(Buffer.concat((await flat(rows)).map((row) => record([row]))))
   await file.sync()
   await file.close()
   await rename(unfinished, path)

@@ -6,8 +6,8 @@ import { soleOwner } from './owner.js'
 
 export * from './client.js'
 export { openLog } from './log.js'
-export { textOf } from './core/inbox.js'
-export { isGroup, type Message } from './core/store.js'
+export { textOf } from './core/body.js'
+export { isGroup, ROOST_CHAT, type Message } from './core/store.js'
 export { Code } from './gen/roost/v1/messaging_pb.js'
 
 /** Opens the device whose data is in the file `path`. Only one program at a time may use it. */

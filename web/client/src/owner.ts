@@ -10,8 +10,12 @@
 export type Told =
   /** These chats have changed in the store. */
   | { is: 'changed'; chats: string[] }
-  /** There are new messages to send, or messages to mark as read. */
-  | { is: 'work' }
+  /** This chat may have new messages to send, or messages to mark as read. */
+  | { is: 'work'; chat: string }
+  /** A page has signed up, or signed out. */
+  | { is: 'account' }
+  /** A new page asks the owner for the state of the connection. */
+  | { is: 'opened' }
   | { is: 'typing'; chat: string; by: string; isTyping: boolean }
   /** How much of a file has been uploaded or downloaded: from 0 to 1. */
   | { is: 'progress'; chat: string; order: number; done: number }
@@ -19,7 +23,7 @@ export type Told =
   | { is: 'tell-typing'; chat: string; isTyping: boolean }
   /** Whether a person's device is in use, as far as this user may see it. */
   | { is: 'presence'; user: string; device: number; isOnline: boolean }
-  /** A page asks the owner to tell others whether this user is there. Without `to`, everybody who may see it. */
+  /** A page asks the owner to tell others whether this user is there. Without `to`, all contacts that may see it. */
   | { is: 'tell-presence'; isOnline: boolean; to?: string }
   | { is: 'connection'; state: ConnectionState }
   | { is: 'who' }
@@ -42,64 +46,69 @@ export interface Owner {
   close(): void
 }
 
+/** Another page has become the owner of the session. */
+export class Replaced extends Error {
+  override name = 'Replaced'
+}
+
 /** How long an owner may take to answer. */
 const ANSWER_WITHIN_MS = 2_000
+/** How often a visible page asks the owner. The browser may stop a hidden owner at any time. */
+const ASK_EVERY_MS = 3_000
 
 /** A service worker gives the session to every page that asks for it, and takes it from pages that the browser has stopped. */
 export function browserOwner(name: string, hear: (told: Told) => void): Owner {
   const isWorker = typeof document === 'undefined'
   const channel = new BroadcastChannel(name)
   const closed = new AbortController()
-  let isOwner = false
+  /** Set while this page has the lock. */
+  let held: AbortController | undefined
   let answered: (() => void) | undefined
+  const tell = (told: Told): void => {
+    if (!closed.signal.aborted) channel.postMessage(told)
+  }
   channel.onmessage = ({ data }: MessageEvent<Told>) => {
-    if (data.is === 'who' && isOwner && !isWorker) channel.postMessage({ is: 'me' } satisfies Told)
+    if (data.is === 'who' && held && !isWorker) tell({ is: 'me' })
     else if (data.is === 'me') answered?.()
     else hear(data)
   }
   const doesAnswer = (): Promise<boolean> =>
     new Promise((resolve) => {
-      const late = setTimeout(() => resolve(false), ANSWER_WITHIN_MS)
-      answered = () => {
-        clearTimeout(late)
-        resolve(true)
-      }
-      channel.postMessage({ is: 'who' } satisfies Told)
+      setTimeout(() => resolve(false), ANSWER_WITHIN_MS)
+      answered = () => resolve(true)
+      tell({ is: 'who' })
     })
   return {
     own(work) {
-      const hold = async (): Promise<void> => {
-        isOwner = true
+      const hold = async (options: LockOptions): Promise<void> => {
         const lost = new AbortController()
-        const ends = () => lost.abort()
-        closed.signal.addEventListener('abort', ends)
-        held = lost
-        try {
-          await work(lost.signal)
-        } finally {
-          isOwner = false
-          closed.signal.removeEventListener('abort', ends)
-        }
+        // The request is rejected when another page steals the lock, or when this page closes.
+        await navigator.locks.request(name, options, () => work((held = lost).signal)).catch(() => {})
+        lost.abort()
+        if (held === lost) held = undefined
       }
-      let held: AbortController | undefined
       const queue = async (): Promise<void> => {
-        while (!closed.signal.aborted) {
-          // Rejected when another page steals the lock, or when this page closes.
-          await navigator.locks.request(name, { signal: closed.signal }, hold).catch(() => held?.abort())
-        }
+        while (!closed.signal.aborted) await hold({ signal: closed.signal })
       }
+      let isChecking = false
       const check = async (): Promise<void> => {
-        const isNeeded = isWorker || document.visibilityState === 'visible'
-        if (!isNeeded || isOwner || (await doesAnswer()) || isOwner) return
-        navigator.locks.request(name, { steal: true }, hold).catch(() => held?.abort())
+        if (isChecking || held || !(isWorker || document.visibilityState === 'visible')) return
+        isChecking = true
+        const isAlive = await doesAnswer()
+        isChecking = false
+        if (!isAlive && !held && !closed.signal.aborted) await hold({ steal: true })
       }
       void queue()
-      if (!isWorker) document.addEventListener('visibilitychange', () => void check(), { signal: closed.signal })
       void check()
+      if (isWorker) return
+      document.addEventListener('visibilitychange', () => void check(), { signal: closed.signal })
+      const timer = setInterval(() => void check(), ASK_EVERY_MS)
+      closed.signal.addEventListener('abort', () => clearInterval(timer))
     },
-    tell: (told) => channel.postMessage(told),
+    tell,
     close() {
       closed.abort()
+      held?.abort()
       channel.close()
     },
   }

@@ -8,6 +8,9 @@ export interface Picture {
   content: Blob
   /** A small JPEG picture. */
   preview: Uint8Array
+  /** The size of `content` in pixels. */
+  width: number
+  height: number
 }
 
 /** Draws a picture anew. Nothing is returned for a file that this browser cannot show as a picture. */
@@ -17,8 +20,10 @@ export async function pictureOf(file: Blob): Promise<Picture | undefined> {
   try {
     const preview = await draw(drawn, 'preview', 'image/jpeg')
     // A GIF may move, and has no notes of a camera.
-    const content = file.type === 'image/gif' ? file : await draw(drawn, 'content', typeOf(file))
-    return { content, preview: new Uint8Array(await preview.arrayBuffer()) }
+    const isKept = file.type === 'image/gif'
+    const content = isKept ? file : await draw(drawn, 'content', typeOf(file))
+    const { width, height } = isKept ? drawn : sizeOf(drawn, 'content')
+    return { content, preview: new Uint8Array(await preview.arrayBuffer()), width, height }
   } finally {
     drawn.close()
   }
@@ -38,9 +43,13 @@ export async function faceOf(file: Blob): Promise<Uint8Array<ArrayBuffer> | unde
 /** PNG pictures, such as screenshots, stay sharp and may be transparent. */
 const typeOf = ({ type }: Blob): string => (type === 'image/png' ? type : 'image/jpeg')
 
+function sizeOf({ width, height }: ImageBitmap, as: 'content' | 'preview'): { width: number; height: number } {
+  const scale = Math.min(1, SIDE_MAX[as] / Math.max(width, height))
+  return { width: Math.max(1, Math.round(width * scale)), height: Math.max(1, Math.round(height * scale)) }
+}
+
 async function draw(picture: ImageBitmap, as: 'content' | 'preview', type: string): Promise<Blob> {
-  const scale = Math.min(1, SIDE_MAX[as] / Math.max(picture.width, picture.height))
-  const [width, height] = [picture.width, picture.height].map((side) => Math.max(1, Math.round(side * scale))) as [number, number]
+  const { width, height } = sizeOf(picture, as)
   const canvas = new OffscreenCanvas(width, height)
   const context = canvas.getContext('2d')
   if (!context) throw new Error('this browser cannot draw')

@@ -4,7 +4,7 @@ import 'fake-indexeddb/auto'
 import { create, fromBinary, toBinary } from '@bufbuild/protobuf'
 import { takeEntries } from '../src/core/inbox.js'
 import { drop } from '../src/core/files.js'
-import { attach, write } from '../src/core/outbox.js'
+import { write } from '../src/core/outbox.js'
 import { type Account, type Message, type Store } from '../src/core/store.js'
 import { Files } from '../src/files.js'
 import { Code, EntriesSchema, EnvelopeSchema, FileSchema, Kind } from '../src/gen/roost/v1/messaging_pb.js'
@@ -88,7 +88,7 @@ async function page(until = async () => (await store.read((rows) => rows.scan('t
 }
 
 const photo = { is: 'file', content: new Blob([PHOTO], { type: 'image/jpeg' }), name: 'lake.jpg', text: 'The lake' } as const
-const send = (to = BOB): Promise<void> => store.write((rows) => attach(rows, account, to, photo, `photo ${names++}`, 1_000))
+const send = (to = BOB): Promise<void> => store.write((rows) => write(rows, account, to, photo, `photo ${names++}`, 1_000))
 const message = async (chat = BOB): Promise<Message | undefined> => (await store.read((rows) => rows.scan('messages', { first: [chat], last: [chat, Infinity] })))[0]
 
 const isWhole = (id: string): boolean => Buffer.compare(server.files.get(id)?.bytes ?? new Uint8Array(), PHOTO) === 0
@@ -168,7 +168,7 @@ test('a text does not wait for an upload, and files of a chat leave in order', a
 
 async function receive(id: string, size: number, type = 'image/jpeg'): Promise<void> {
   const file = create(FileSchema, { id, name: 'lake.jpg', type, size: BigInt(size) })
-  const envelope = create(EnvelopeSchema, { id, from: ANN, to: BOB, kind: Kind.FILE, body: toBinary(FileSchema, file) })
+  const envelope = create(EnvelopeSchema, { id, from: ANN, device: 2, to: BOB, kind: Kind.FILE, body: toBinary(FileSchema, file) })
   await store.write((rows) => takeEntries(rows, account, create(EntriesSchema, { incarnation: 1n, entries: [{ seq: 1n, envelope }] }), 1_000))
 }
 

@@ -28,7 +28,7 @@ const message = (order: number, to = BOB): Outgoing => ({
 function opened({ inFlightMax = 100, conversationInFlightMax = 0 } = {}): Session {
   let chain = 0n
   const session = new Session({ user: 'ann', device: 1, key: new Uint8Array(32) }, () => ++chain, NOW)
-  const value = create(WelcomeSchema, { serverTimeMs: 7_000n, inFlightMax, conversationInFlightMax })
+  const value = create(WelcomeSchema, { serverTimeMs: 7_000n, bodyBytesMax: 10, inFlightMax, conversationInFlightMax })
   session.receive(create(ServerFrameSchema, { frame: { case: 'welcome', value } }), NOW)
   return session
 }
@@ -62,14 +62,6 @@ test('after a refusal for now, all messages go again in order, in a new chain', 
   assert.deepEqual(ids(session.wake(NOW + 250)), ['m2@2:1', 'm3@2:2', 'm4@2:3'])
 })
 
-test('a final refusal is reported, and the next message goes on', () => {
-  const session = opened({ conversationInFlightMax: 1 })
-  session.send([message(1), message(2)], NOW)
-  const effects = answer(session, 'm1', Code.QUEUE_FULL)
-  assert.equal(effects[0]?.is, 'answered')
-  assert.deepEqual(ids(effects), ['m2@1:2'])
-})
-
 test('the sending time is stored before a message leaves, and later ones wait for that', () => {
   const session = opened()
   const { sentAtMs: _, ...fresh } = message(1)
@@ -87,6 +79,14 @@ test('a recipient that takes nothing holds up no other one', () => {
   session.send([message(1)], NOW)
   answer(session, 'm1', Code.UNAVAILABLE)
   assert.deepEqual(ids(session.send([message(2, 'carol')], NOW)), ['m2@3:1'])
+})
+
+test('a pause that is over wakes the session no more, also if its messages still wait', () => {
+  const session = opened({ conversationInFlightMax: 1 })
+  session.send([message(1), message(2)], NOW)
+  answer(session, 'm1', Code.OVERLOADED)
+  assert.deepEqual(ids(session.wake(NOW + 250)), ['m1@2:1'])
+  assert.equal(session.wakeAtMs(), NOW + 20_000)
 })
 
 test('a silent connection is asked once, and is dead without an answer', () => {

@@ -92,6 +92,10 @@ test('log file: a record that a crash has cut off is removed, and damage is an e
   await again.write(async (rows) => rows.put('messages', message('a', 3)))
   assert.deepEqual(await orders(again, {}), ['a1', 'a2', 'a3'])
   again.close()
+  await appendFile(path, new Uint8Array(64))
+  const zeroed = await openLog(path)
+  assert.deepEqual(await orders(zeroed, {}), ['a1', 'a2', 'a3'])
+  zeroed.close()
   whole[20] = (whole[20] ?? 0) ^ 1
   await writeFile(path, whole)
   await assert.rejects(openLog(path), /damaged at byte 0/)

@@ -5,23 +5,17 @@
  * upload holds up no text, and goes on after the end of the page.
  */
 
-import { create, toBinary } from '@bufbuild/protobuf'
-import { getTextEncoding } from '@bufbuild/protobuf/wire'
-import { FileSchema, Kind } from '../gen/roost/v1/messaging_pb.js'
+import { bodyOf, isPicture } from './body.js'
 import type { Bytes, Content, FileInfo, Message, Transfer, Writer } from './store.js'
 
-/** What every browser can show. */
-const PICTURES = ['image/jpeg', 'image/png', 'image/gif', 'image/webp', 'image/avif']
 /** Larger pictures are loaded when a person asks for them. */
 const LOADED_BYTES_MAX = 16 << 20
-
-export const isPicture = ({ type }: { type: string }): boolean => PICTURES.includes(type)
 
 /** Loads the picture of a message that has come. */
 export function expect(rows: Writer, { chat, order, content }: Message): void {
   if (content.is !== 'file') return
   const { file } = content
-  if (isPicture(file) && file.bytes <= LOADED_BYTES_MAX) load(rows, chat, order, file)
+  if (isPicture(file) && !file.isGone && file.bytes <= LOADED_BYTES_MAX) load(rows, chat, order, file)
 }
 
 export function load(rows: Writer, chat: string, order: number, { owner, id }: FileInfo): void {
@@ -78,14 +72,6 @@ export async function drop(rows: Writer, { chat, order, content }: Message): Pro
   else if (transfer?.is === 'release' || (id && !isHere && !isGone)) {
     rows.put('transfers', { chat, order, is: 'release', owner, id })
   }
-}
-
-/** What the server gets of a message. */
-export function bodyOf(content: Content): { kind: Kind; body: Uint8Array } {
-  if (content.is !== 'file') return { kind: Kind.TEXT, body: getTextEncoding().encodeUtf8('text' in content ? content.text : '') }
-  const { id, name, type, bytes, digest, preview } = content.file
-  const file = create(FileSchema, { id, name, type, size: BigInt(bytes), digest, preview, text: content.text })
-  return { kind: Kind.FILE, body: toBinary(FileSchema, file) }
 }
 
 /** The message of a transfer, unless it was deleted. */

@@ -1,74 +1,76 @@
 /**
- * What comes from the server, as rows: messages, copies of what other devices have sent, notices, and receipts.
+ * The entries of the queue, as rows: messages, copies of what other devices have sent, and notices.
  *
- * Each function is the work of one transaction, and applying the same frame again changes nothing.
+ * A frame is the work of one transaction, and applying the same frame again changes nothing.
  */
 
-import { fromBinary } from '@bufbuild/protobuf'
-import { getTextEncoding } from '@bufbuild/protobuf/wire'
 import {
   type Contact,
   type Entries,
   type Envelope,
-  type File,
-  FileSchema,
   type GroupNotice,
   Kind,
   NoticeSchema,
-  type Range as Seqs,
-  type Receipt,
-  type Reference,
+  type ReadNotice,
   Relation,
-  StanzaSchema,
   Status,
+  type UndeliveredNotice,
 } from '../gen/roost/v1/messaging_pb.js'
-import { drop, expect, isPicture } from './files.js'
-import { type Cursor, fromWire } from './session.js'
+import { contentOf, decoded } from './body.js'
+import { chatOf, newest, nextOrder, putPlace, quoted, refer, referred } from './chats.js'
+import { expect } from './files.js'
+import { hasGap, noteOtherDevice } from './gaps.js'
+import { covers, type Cursor, fromWire } from './session.js'
 import {
+  type About,
   type Account,
+  type AccountChange,
   type Chat,
   type Content,
-  type FileInfo,
   isGroup,
   keep,
   type Message,
-  type Place,
-  type Sent,
+  ROOST_CHAT,
   value,
   type Writer,
 } from './store.js'
+import { sentOf } from './ticks.js'
 
-/** The most places that one receipt names. */
-const PLACES_MAX = 10_000
+/** A notice about a message follows it at once, so the message is among the last ones. A notice about a reaction finds none. */
+const NOTICED_MESSAGES_MAX = 2_000
 
-/** Stores entries of the queue with the new cursor, and returns the chats that have changed. */
-export async function takeEntries(
-  rows: Writer,
-  account: Account,
-  frame: Entries,
-  nowMs: number,
-): Promise<Set<string>> {
-  const changed = new Set<string>()
+/** Stores entries of the queue with the new cursor. Returns the cursor, and the chats that have changed. */
+export async function takeEntries(rows: Writer, account: Account, frame: Entries, nowMs: number): Promise<{ cursor: Cursor; chats: string[] }> {
+  const chats: string[] = []
   const incarnation = Number(frame.incarnation)
-  const before = await value(rows, 'cursor')
-  let last = before?.incarnation === incarnation ? before.seq : 0
+  const stored = await value(rows, 'cursor')
+  const before = stored?.incarnation === incarnation ? stored : undefined
+  let last = before?.seq ?? 0
   for (const { seq, envelope } of frame.entries) {
-    const at = { incarnation, seq: Number(seq) }
-    if (!envelope || at.seq <= last) continue
-    last = at.seq
-    const chat = await new Arrival(rows, account, envelope, at, nowMs).store()
-    if (chat) changed.add(chat)
+    if (seq <= last) continue
+    last = Number(seq)
+    const chat = envelope && (await new Arrival(rows, account, envelope, { incarnation, seq: last }, nowMs).store())
+    if (chat) chats.push(chat)
   }
   for (const range of frame.skipped) last = Math.max(last, Number(range.last))
-  keep(rows, 'cursor', { incarnation, seq: last })
-  return changed
+  if (await hasGap(rows, frame, before, last, nowMs)) chats.push(await showGap(rows, nowMs))
+  const cursor = { incarnation, seq: last }
+  keep(rows, 'cursor', cursor)
+  return { cursor, chats }
 }
 
-/** One entry on its way into the store. */
+/** Stores what the server knows about this user and another person. */
+export async function keepContact(rows: Writer, { user, sees, asks, isSeen, isAsked }: Contact): Promise<string> {
+  const person = (await rows.get('people', user)) ?? { id: user, name: '', atMs: 0 }
+  const wasSeen = person.isSeen !== undefined
+  rows.put('people', { ...person, sees, hasAsked: asks, asks: isAsked, isSeen: isSeen || wasSeen ? isSeen : undefined })
+  return user
+}
+
+/** One entry on its way into the store. Its methods return the chat that has changed. */
 class Arrival {
   readonly #isMine: boolean
-  readonly #chat: string
-  readonly #place: Cursor
+  readonly #atMs: number
 
   constructor(
     private readonly rows: Writer,
@@ -78,280 +80,150 @@ class Arrival {
     private readonly nowMs: number,
   ) {
     this.#isMine = envelope.from === account.user
-    this.#chat = envelope.group || envelope.to || envelope.from
-    this.#place = envelope.place ? fromWire(envelope.place) : at
+    // The sender chooses the time.
+    this.#atMs = Math.min(Number(envelope.sentAtMs) || nowMs, nowMs)
   }
 
-  /** Returns the chat that has changed. */
   async store(): Promise<string | undefined> {
-    const { kind, body, about } = this.envelope
+    const { kind, group, to, from, device } = this.envelope
+    // A message to oneself also comes to the device that has sent it.
+    if (this.#isMine && device === this.account.device) return undefined
+    if (this.#isMine) await noteOtherDevice(this.rows)
     if (kind === Kind.NOTICE) return this.#notice()
-    if (!this.#chat) return undefined
-    const content = this.envelope.isWithdrawn ? ({ is: 'withdrawn' } as const) : contentOf(kind, body, this.envelope.from)
-    if (!content) return undefined
-    if (about && about.relation !== Relation.REPLY) {
-      await refer(this.rows, this.#chat, this.account.user, this.envelope.from, about, content)
-      return this.#chat
-    }
-    await this.#append(this.#chat, content, about)
-    return this.#chat
+    const chat = group || to || from
+    return chat ? this.#message(chat) : undefined
   }
 
-  async #notice(): Promise<string | undefined> {
-    const { notice } = fromBinary(NoticeSchema, this.envelope.body)
-    if (notice.case === 'contactChanged' && notice.value.contact) {
-      await keepContact(this.rows, notice.value.contact)
-      return notice.value.contact.user
+  async #message(chat: string): Promise<string | undefined> {
+    const { from: by, about: reference } = this.envelope
+    const content = contentOf(this.envelope)
+    const about = reference?.place && { ...reference, place: fromWire(reference.place) }
+    if (!about || ![Relation.REACTION, Relation.EDIT, Relation.DELETION].includes(about.relation)) {
+      return content && this.#append(chat, content, about)
     }
-    if (notice.case !== 'groupChanged') return undefined
-    const { group, by, added, removed, name } = notice.value
-    const chat = await chatOf(this.rows, group, this.nowMs)
-    const person = await this.rows.get('people', group)
-    // The picture is asked for again.
-    if (name) this.rows.put('people', { ...person, id: group, name, atMs: 0 })
-    chat.hasLeft = removed.includes(this.account.user) || (chat.hasLeft && !added.includes(this.account.user))
-    this.rows.put('chats', chat)
-    const change = { by, added, removed, name: changedName(notice.value) }
-    await this.#append(group, { is: 'change', change }, undefined)
-    return group
+    const text = content && 'text' in content ? content.text : undefined
+    // A later edit or deletion has taken the text of this edit, and follows.
+    if (about.relation === Relation.EDIT && text === undefined) return undefined
+    await refer(this.rows, chat, this.account.user, about, { relation: about.relation, by, text: text ?? '' })
+    return chat
   }
 
-  /** Whether this is the first message of somebody with whom this user has never written. */
-  async #isStranger({ id, last }: Chat): Promise<boolean> {
-    if (this.#isMine || isGroup(id) || last !== undefined) return false
+  async #append(id: string, content: Content, about: About | undefined): Promise<string> {
+    const { rows, envelope, at } = this
+    const chat = await chatOf(rows, id, this.nowMs)
+    const place = envelope.place ? fromWire(envelope.place) : at
+    const message: Message = { ...(await this.#shown(chat, envelope.from, content)), isMine: this.#isMine, place, at }
+    if (about?.relation === Relation.REPLY) {
+      const earlier = await referred(rows, id, this.account.user, about)
+      message.reply = earlier ? quoted(earlier) : { author: about.author, text: '' }
+    }
+    if (this.#isMine) {
+      message.sent = await sentOf(rows, message, place, Status.ACCEPTED)
+      Object.assign(chat, { unread: 0, isAsking: false, hasWritten: true })
+    } else {
+      if (await this.#isStranger(chat)) chat.isAsking = true
+      chat.unread += 1
+      chat.lastFrom = { order: message.order, at, place: isGroup(id) ? place : undefined }
+    }
+    if (!chat.isAsking) expect(rows, message)
+    show(rows, chat, message)
+    await putPlace(rows, message, place)
+    return id
+  }
+
+  /** Whether this is the first message of a person with whom this user has never written. */
+  async #isStranger({ id, lastFrom, hasWritten }: Chat): Promise<boolean> {
+    if (isGroup(id) || lastFrom || hasWritten) return false
     const person = await this.rows.get('people', id)
     return !person?.sees && !person?.hasAsked
   }
 
-  async #append(id: string, content: Content, about: Reference | undefined): Promise<void> {
-    const chat = await chatOf(this.rows, id, this.nowMs)
-    const isNotice = content.is === 'change'
-    const message: Message = {
-      chat: id,
-      order: await nextOrder(this.rows, id, this.nowMs),
-      id: this.envelope.id,
-      author: this.envelope.from || (content.is === 'change' ? content.change.by : ''),
-      isMine: this.#isMine,
-      atMs: Number(this.envelope.sentAtMs) || this.nowMs,
-      content,
-      place: isNotice ? undefined : this.#place,
+  async #notice(): Promise<string | undefined> {
+    const notice = decoded(NoticeSchema, this.envelope.body)?.notice
+    switch (notice?.case) {
+      case 'contactChanged':
+        return notice.value.contact && keepContact(this.rows, notice.value.contact)
+      case 'groupChanged':
+        return this.#groupChanged(notice.value)
+      case 'undelivered':
+        return undelivered(this.rows, notice.value)
+      case 'read':
+        return readElsewhere(this.rows, notice.value)
+      case 'deviceAdded':
+      case 'deviceRemoved':
+        await noteOtherDevice(this.rows)
+        return this.#accountChanged(notice.case === 'deviceAdded' ? 'device-added' : 'device-removed', notice.value)
+      case 'lockChanged':
+        return this.#accountChanged(notice.value.isSet ? 'lock-set' : 'lock-removed', notice.value)
+      case 'blockChanged':
+      case undefined:
+        return undefined
     }
-    if (about) message.reply = await replyTo(this.rows, id, this.account.user, about)
-    if (this.#isMine) message.sent = { is: 'accepted' }
-    if (!isNotice) await putPlace(this.rows, message)
-    if (await this.#isStranger(chat)) chat.isAsking = true
-    if (!chat.isAsking) expect(this.rows, message)
-    this.rows.put('messages', message)
-    chat.last = message.order
-    chat.atMs = message.atMs
-    if (this.#isMine) {
-      chat.unread = 0
-      chat.isAsking = false
-      chat.hasWritten = true
-    } else if (!isNotice) {
-      chat.unread += 1
-      chat.lastFrom = { order: message.order, at: this.at, place: isGroup(id) ? this.#place : undefined }
-    }
-    this.rows.put('chats', chat)
+  }
+
+  async #groupChanged(notice: GroupNotice): Promise<string> {
+    const { group, by, added, removed, name } = notice
+    const { rows, account } = this
+    const chat = await chatOf(rows, group, this.nowMs)
+    // The picture is asked for again.
+    if (name) rows.put('people', { ...(await rows.get('people', group)), id: group, name, atMs: 0 })
+    chat.hasLeft = removed.includes(account.user) || (chat.hasLeft && !added.includes(account.user))
+    const change = { by, added, removed, name: changedName(notice) }
+    return show(rows, chat, await this.#shown(chat, by, { is: 'change', change }))
+  }
+
+  async #accountChanged(is: AccountChange['is'], { device, name }: { device: number; name: string }): Promise<string> {
+    const chat = await chatOf(this.rows, ROOST_CHAT, this.nowMs)
+    if (device !== this.account.device) chat.unread += 1
+    return show(this.rows, chat, await this.#shown(chat, '', { is: 'account', change: { is, device: name } }))
+  }
+
+  async #shown(chat: Chat, author: string, content: Content): Promise<Message> {
+    const order = await nextOrder(this.rows, chat, this.nowMs)
+    return { chat: chat.id, order, id: this.envelope.id, author, isMine: false, atMs: this.#atMs, content }
   }
 }
 
-/** Stores what the server knows about this user and another person. */
-export async function keepContact(rows: Writer, { user, sees, asks, isSeen, isAsked }: Contact): Promise<void> {
-  const person = (await rows.get('people', user)) ?? { id: user, name: '', atMs: 0 }
-  const wasSeen = person.isSeen !== undefined
-  rows.put('people', { ...person, sees, hasAsked: asks, asks: isAsked, isSeen: isSeen || wasSeen ? isSeen : undefined })
-}
-
-/** Applies a receipt, and returns its chat. */
-export async function takeReceipt(rows: Writer, receipt: Receipt): Promise<string | undefined> {
-  const sent = SENT[receipt.status]
-  const chat = await rows.get('chats', receipt.peer)
-  if (!sent || !chat) return undefined
-  const incarnation = Number(receipt.incarnation)
-  if (receipt.exactly.length > 0) {
-    for (const range of receipt.exactly) await takeExactly(rows, chat.id, incarnation, range, sent)
-    return chat.id
-  }
-  const seq = Number(receipt.upToSeq)
-  if (sent.is === 'read') chat.read = later(chat.read, { incarnation, seq })
-  chat.delivered = later(chat.delivered, { incarnation, seq })
-  rows.put('chats', chat)
+/** Makes a message the last one of its chat. */
+function show(rows: Writer, chat: Chat, message: Message): string {
+  rows.put('messages', message)
+  rows.put('chats', { ...chat, last: message.order, atMs: message.atMs })
   return chat.id
 }
 
-async function takeExactly(
-  rows: Writer,
-  chat: string,
-  incarnation: number,
-  { first, last }: Seqs,
-  sent: Sent,
-): Promise<void> {
-  const side = sideOf(chat, true)
-  const from = Number(first)
-  const until = Math.min(Number(last), from + PLACES_MAX)
-  for (let seq = from; seq <= until; seq++) {
-    const place = await rows.get('places', [chat, side, incarnation, seq])
-    const message = place?.order === undefined ? undefined : await rows.get('messages', [chat, place.order])
-    if (!message) rows.put('places', { ...place, chat, side, incarnation, seq, sent })
-    else if (message.isMine) rows.put('messages', { ...message, sent: further(message.sent, sent) })
+/** Gaps that follow each other are one, until the person has seen it. */
+async function showGap(rows: Writer, nowMs: number): Promise<string> {
+  const chat = await chatOf(rows, ROOST_CHAT, nowMs)
+  const last = await rows.get('messages', [chat.id, chat.last ?? 0])
+  if (chat.unread > 0 && last?.content.is === 'gap') return chat.id
+  const order = await nextOrder(rows, chat, nowMs)
+  const gap: Message = { chat: chat.id, order, id: `gap-${order}`, author: '', isMine: false, atMs: nowMs, content: { is: 'gap' } }
+  return show(rows, { ...chat, unread: chat.unread + 1 }, gap)
+}
+
+async function undelivered(rows: Writer, { group, id, members }: UndeliveredNotice): Promise<string | undefined> {
+  let left = NOTICED_MESSAGES_MAX
+  for await (const message of newest(rows, group)) {
+    if (left-- === 0) break
+    if (!message.isMine || message.id !== id) continue
+    rows.put('messages', { ...message, notDeliveredTo: [...new Set([...(message.notDeliveredTo ?? []), ...members])] })
+    return group
   }
+  return undefined
 }
 
-const SENT: Partial<Record<Status, Sent>> = {
-  [Status.ACCEPTED]: { is: 'accepted' },
-  [Status.DELIVERED]: { is: 'delivered' },
-  [Status.READ]: { is: 'read' },
-  [Status.EXPIRED]: { is: 'expired' },
-}
-
-/** What a status of the protocol says about a message. */
-export const sentOf = (status: Status): Sent | undefined => SENT[status]
-
-const STEPS = ['queued', 'accepted', 'delivered', 'read']
-
-/** A tick never goes back. */
-export function further(before: Sent | undefined, now: Sent): Sent {
-  return before && STEPS.indexOf(before.is) > STEPS.indexOf(now.is) && now.is !== 'expired' ? before : now
-}
-
-/** Where a message of mine is, with the receipts of its chat. */
-export function sentNow(message: Message, chat: Pick<Chat, 'delivered' | 'read'> | undefined): Sent | undefined {
-  const { sent, place } = message
-  if (!sent || !place || (sent.is !== 'accepted' && sent.is !== 'delivered')) return sent
-  if (covers(chat?.read, place)) return { is: 'read' }
-  return covers(chat?.delivered, place) ? { is: 'delivered' } : sent
-}
-
-function covers(mark: Cursor | undefined, place: Cursor): boolean {
-  return mark !== undefined && mark.incarnation === place.incarnation && mark.seq >= place.seq
-}
-
-function later(before: Cursor | undefined, now: Cursor): Cursor {
-  const isLater =
-    !before ||
-    now.incarnation > before.incarnation ||
-    (now.incarnation === before.incarnation && now.seq > before.seq)
-  return isLater ? now : before
-}
-
-/** Applies a reaction, an edit or a deletion to the message that it is about. */
-export async function refer(
-  rows: Writer,
-  chat: string,
-  me: string,
-  by: string,
-  about: Reference,
-  content: Content,
-): Promise<Message | undefined> {
-  const message = await referred(rows, chat, me, about)
-  if (!message || message.content.is === 'deleted') return message
-  const text = 'text' in content ? content.text : ''
-  switch (about.relation) {
-    case Relation.REACTION: {
-      const { [by]: _, ...others } = message.reactions ?? {}
-      rows.put('messages', { ...message, reactions: text ? { ...others, [by]: text } : others })
-      break
-    }
-    case Relation.EDIT: {
-      const { content: old } = message
-      const edited: Content = old.is === 'file' ? { ...old, text } : content
-      rows.put('messages', { ...message, content: edited, isEdited: true })
-      break
-    }
-    case Relation.DELETION:
-      await drop(rows, message)
-      rows.put('messages', { ...message, content: { is: 'deleted' }, reactions: undefined, reply: undefined })
-      break
+/** Another device has read a chat. Only the messages behind its mark stay unread, and the server needs no mark for the others. */
+async function readElsewhere(rows: Writer, { from, upTo }: ReadNotice): Promise<string | undefined> {
+  const chat = await rows.get('chats', from)
+  if (!chat?.lastFrom || !upTo) return undefined
+  const mark = fromWire(upTo)
+  let unread = 0
+  for await (const { at, isMine } of newest(rows, from)) {
+    if (unread === chat.unread || (at && covers(mark, at))) break
+    if (at && !isMine) unread += 1
   }
-  return message
-}
-
-async function referred(rows: Writer, chat: string, me: string, about: Reference): Promise<Message | undefined> {
-  if (!about.place) return undefined
-  const { incarnation, seq } = fromWire(about.place)
-  const side = sideOf(chat, about.author === me)
-  const current = incarnation || (await newestIncarnation(rows, chat, side))
-  const place = await rows.get('places', [chat, side, current, seq])
-  return place?.order === undefined ? undefined : rows.get('messages', [chat, place.order])
-}
-
-async function newestIncarnation(rows: Writer, chat: string, side: 0 | 1): Promise<number> {
-  const range = { first: [chat, side], last: [chat, side, Infinity], isBackwards: true, limit: 1 }
-  const [newest] = await rows.scan('places', range)
-  return newest?.incarnation ?? 0
-}
-
-/** What a reply shows of the message before it. */
-export async function replyTo(
-  rows: Writer,
-  chat: string,
-  me: string,
-  about: Reference,
-): Promise<NonNullable<Message['reply']>> {
-  const message = await referred(rows, chat, me, about)
-  const reply = { author: about.author, order: message?.order, text: message ? textOf(message.content) : '' }
-  const file = message?.content.is === 'file' ? message.content.file : undefined
-  return file && isPicture(file) ? { ...reply, preview: file.preview } : reply
-}
-
-/** The words of a message. A picture may have none. */
-export function textOf(content: Content): string {
-  if (content.is === 'text') return content.text
-  if (content.is !== 'file') return ''
-  return content.text || (isPicture(content.file) ? '' : content.file.name)
-}
-
-/** Notes where a message is. Returns the receipt that came before. */
-export async function putPlace(rows: Writer, message: Message): Promise<void> {
-  const { chat, order, place, isMine } = message
-  if (!place) return
-  const side = sideOf(chat, isMine)
-  const known: Place | undefined = await rows.get('places', [chat, side, place.incarnation, place.seq])
-  if (known?.sent && message.sent) message.sent = further(message.sent, known.sent)
-  rows.put('places', { chat, side, ...place, order })
-}
-
-function sideOf(chat: string, isMine: boolean): 0 | 1 {
-  return isMine && !isGroup(chat) ? 1 : 0
-}
-
-/** The chat with a person or group, as it is or new. */
-export async function chatOf(rows: Writer, id: string, nowMs: number): Promise<Chat> {
-  return (await rows.get('chats', id)) ?? { id, atMs: nowMs, unread: 0 }
-}
-
-/** The key of the next message of a chat: microseconds, so that several tabs can write at once. */
-export async function nextOrder(rows: Writer, chat: string, nowMs: number): Promise<number> {
-  const range = { first: [chat], last: [chat, Infinity], isBackwards: true, limit: 1 }
-  const [last] = await rows.scan('messages', range)
-  // Reactions, edits and deletions are no messages of the chat.
-  const [queued] = await rows.scan('outbox', range)
-  return Math.max(nowMs * 1000, (last?.order ?? 0) + 1, (queued?.order ?? 0) + 1)
-}
-
-function contentOf(kind: Kind, body: Uint8Array, from: string): Content | undefined {
-  switch (kind) {
-    case Kind.TEXT:
-      return { is: 'text', text: getTextEncoding().decodeUtf8(body) }
-    case Kind.FILE: {
-      const file = fromBinary(FileSchema, body)
-      return { is: 'file', file: infoOf(file, from), text: file.text }
-    }
-    case Kind.STANZA: {
-      const { text, file } = fromBinary(StanzaSchema, body)
-      if (file) return { is: 'file', file: infoOf(file, from), text: file.text }
-      return text ? { is: 'text', text } : undefined
-    }
-    // Data is for programs, and a newer client may send kinds that this one does not know.
-    default:
-      return undefined
-  }
-}
-
-function infoOf(file: File, owner: string): FileInfo {
-  const { id, name, type, size, digest, preview } = file
-  return { owner, id, name, type, bytes: Number(size), digest, preview: preview.length > 0 ? preview : undefined }
+  rows.put('chats', { ...chat, unread, isReadTo: covers(mark, chat.lastFrom.at) ? chat.lastFrom.order : chat.isReadTo })
+  return from
 }
 
 function changedName(notice: GroupNotice): string | undefined {

@@ -1,17 +1,12 @@
 /** What this device writes, as rows. A message is stored before it is sent, and keeps its id for ever. */
 
-import { create } from '@bufbuild/protobuf'
-import {
-  type Reference,
-  ReferenceSchema,
-  Relation,
-  type SendAnswer,
-  Status,
-} from '../gen/roost/v1/messaging_pb.js'
-import { bodyOf } from './files.js'
-import { chatOf, further, nextOrder, putPlace, refer, replyTo, sentOf } from './inbox.js'
-import { fromWire, type Outgoing, toWire } from './session.js'
-import type { Account, Bytes, Content, Message, Queued, Writer } from './store.js'
+import { Code, Relation, type SendAnswer, Status } from '../gen/roost/v1/messaging_pb.js'
+import { bodyOf } from './body.js'
+import { apply, chatOf, nextOrder, putPlace, quoted, remove } from './chats.js'
+import { expectEchoes } from './gaps.js'
+import { fromWire, type Outgoing } from './session.js'
+import { type About, type Account, type Bytes, type Content, type Message, type Queued, ROOST_CHAT, value, type Writer } from './store.js'
+import { sentOf } from './ticks.js'
 
 /** What a person does in a chat. */
 export type Draft =
@@ -36,119 +31,104 @@ export interface Attachment {
   name: string
   /** A small JPEG picture, which others see at once. */
   preview?: Uint8Array
+  /** The size of a picture in pixels. */
+  width?: number
+  height?: number
   text?: string
   replyTo?: Message
 }
 
-/** Stores what a person has written, and returns what to send. `id` must be new. */
-export async function write(
-  rows: Writer,
-  account: Account,
-  to: string,
-  draft: Draft,
-  id: string,
-  nowMs: number,
-): Promise<Queued> {
-  const order = await nextOrder(rows, to, nowMs)
-  const text = draft.is === 'deletion' ? '' : draft.is === 'reaction' ? draft.emoji : draft.text
-  const content: Content = { is: 'text', text }
-  const queued: Queued = { order, id, to, ...bodyOf(content) }
-  const about = aboutOf(draft)
-  if (about) queued.about = about
-  if (draft.is === 'text') {
-    await append(rows, account, { chat: to, order, id, content }, about, nowMs)
-  } else if (about) {
-    const before = await refer(rows, to, account.user, account.user, referenceOf(about), content)
-    if (before && draft.is !== 'reaction') {
-      queued.before = { order: before.order, content: before.content, isEdited: before.isEdited }
-    }
-  }
-  rows.put('outbox', queued)
-  return queued
-}
+const RELATIONS = { reaction: Relation.REACTION, edit: Relation.EDIT, deletion: Relation.DELETION }
 
-/** Stores a file and its message, which is sent after the upload. `id` must be new. */
-export async function attach(
-  rows: Writer,
-  account: Account,
-  chat: string,
-  { content, name, preview, text = '', replyTo }: Attachment,
-  id: string,
-  nowMs: number,
-): Promise<void> {
+/** Stores what a person has written. A file's message is sent after the upload. `id` must be new. */
+export async function write(rows: Writer, account: Account, to: string, draft: Draft | Attachment, id: string, nowMs: number): Promise<void> {
+  if (to === ROOST_CHAT) throw new Error('nothing can be sent to ROOST_CHAT')
+  const chat = await chatOf(rows, to, nowMs)
   const order = await nextOrder(rows, chat, nowMs)
-  const about = aboutOf({ is: 'text', text, replyTo })
-  const owner = account.user
-  const file = { owner, id: '', name, type: content.type, bytes: content.size, preview, isHere: true }
-  await append(rows, account, { chat, order, id, content: { is: 'file', file, text } }, about, nowMs)
-  rows.put('files', { chat, order, content })
-  rows.put('transfers', { chat, order, is: 'upload', owner, about })
-}
-
-/** Adds a message of this user to its chat. */
-async function append(
-  rows: Writer,
-  account: Account,
-  what: Pick<Message, 'chat' | 'order' | 'id' | 'content'>,
-  about: Queued['about'],
-  nowMs: number,
-): Promise<void> {
-  const chat = await chatOf(rows, what.chat, nowMs)
-  const message: Message = { ...what, author: account.user, isMine: true, atMs: nowMs, sent: { is: 'queued' } }
-  if (about) message.reply = await replyTo(rows, chat.id, account.user, referenceOf(about))
+  if (draft.is !== 'text' && draft.is !== 'file') return revise(rows, account, { order, id, to }, draft)
+  const about = draft.replyTo && aboutOf(Relation.REPLY, draft.replyTo)
+  const content = contentFor(account, draft)
+  const message: Message = { chat: to, order, id, author: account.user, isMine: true, atMs: nowMs, content, sent: { is: 'queued' } }
+  if (draft.replyTo) message.reply = quoted(draft.replyTo)
   rows.put('messages', message)
-  const fresh = { last: message.order, atMs: nowMs, unread: 0, isAsking: false, hasWritten: true, draft: undefined }
-  rows.put('chats', { ...chat, ...fresh })
+  rows.put('chats', { ...chat, last: order, atMs: nowMs, unread: 0, isAsking: false, hasWritten: true, draft: undefined })
+  if (draft.is === 'text') return rows.put('outbox', { order, id, to, about, ...bodyOf(content) })
+  rows.put('files', { chat: to, order, content: draft.content })
+  rows.put('transfers', { chat: to, order, is: 'upload', owner: account.user, about })
 }
 
-/** Stores the server's final answer to a message, and returns its chat. */
-export async function answered(rows: Writer, { order, to, sentAtMs }: Pick<Outgoing, 'order' | 'to' | 'sentAtMs'>, answer: SendAnswer): Promise<string> {
-  const queued = await rows.get('outbox', [to, order])
-  rows.delete('outbox', [to, order])
-  const message = await rows.get('messages', [to, order])
-  const isRefused = answer.status === Status.REFUSED
-  if (message) {
-    const sent = isRefused ? ({ is: 'refused', code: answer.error?.code ?? 0 } as const) : sentOf(answer.status)
-    if (sent) message.sent = isRefused ? sent : further(message.sent, sent)
-    message.sentAtMs = sentAtMs
-    if (answer.place && !isRefused) {
-      message.place = fromWire(answer.place)
-      await putPlace(rows, message)
-    }
-    rows.put('messages', message)
+/** Replaces a refused or expired message by a new one. It is one transaction, so a second call sends nothing. */
+export async function writeAgain(rows: Writer, account: Account, chat: string, order: number, id: string, nowMs: number): Promise<void> {
+  const { content, sent, reply } = (await rows.get('messages', [chat, order])) ?? {}
+  if (sent?.is !== 'refused' && sent?.is !== 'expired') return
+  const file = await rows.get('files', [chat, order])
+  const replyTo = reply?.order === undefined ? undefined : await rows.get('messages', [chat, reply.order])
+  if (content?.is === 'text') await write(rows, account, chat, { ...content, replyTo }, id, nowMs)
+  else if (content?.is === 'file' && file) await write(rows, account, chat, { ...content.file, ...content, content: file.content, replyTo }, id, nowMs)
+  else return
+  await remove(rows, chat, order)
+}
+
+/** Stores the sending times of messages. Returns those that the user has not deleted meanwhile. */
+export async function stamp(rows: Writer, messages: Outgoing[], nowMs: number): Promise<Outgoing[]> {
+  const kept: Outgoing[] = []
+  for (const message of messages) {
+    const queued = await rows.get('outbox', [message.to, message.order])
+    if (queued?.id !== message.id) continue
+    rows.put('outbox', { ...queued, sentAtMs: message.sentAtMs })
+    kept.push(message)
   }
-  if (isRefused && queued?.before) await restore(rows, to, queued.before)
-  return to
+  await expectEchoes(rows, kept.length, nowMs)
+  return kept
 }
 
-/** Undoes an edit or a deletion that was refused. */
-async function restore(rows: Writer, chat: string, before: NonNullable<Queued['before']>): Promise<void> {
-  const message = await rows.get('messages', [chat, before.order])
-  const { content } = before
+/** Stores the server's final answer to a message, or to a question about it. */
+export async function answered(rows: Writer, { to, order, id }: Pick<Outgoing, 'to' | 'order' | 'id'>, answer: SendAnswer): Promise<void> {
+  const queued = await rows.get('outbox', [to, order])
+  if (queued?.id !== id) return
+  rows.delete('outbox', [to, order])
+  if (answer.status === Status.REFUSED) return refused(rows, queued, answer.error?.code ?? Code.INTERNAL)
+  const message = await rows.get('messages', [to, order])
+  const place = answer.place ? fromWire(answer.place) : queued.statusOf
+  if (!message || !place) return
+  const sent = await sentOf(rows, message, place, answer.status)
+  rows.put('messages', { ...message, place, sent, sentAtMs: queued.sentAtMs, isInDoubt: undefined })
+  await putPlace(rows, message, place)
+}
+
+/** Stores a reaction, an edit or a deletion, and shows it at once. */
+async function revise(rows: Writer, { user }: Account, key: Pick<Queued, 'order' | 'id' | 'to'>, draft: Exclude<Draft, { is: 'text' }>): Promise<void> {
+  const target = draft.is === 'reaction' ? draft.to : draft.of
+  const text = draft.is === 'reaction' ? draft.emoji : draft.is === 'edit' ? draft.text : ''
+  const before = await rows.get('messages', [key.to, target.order])
+  const about = aboutOf(RELATIONS[draft.is], before ?? target)
+  await apply(rows, key.to, target.order, { relation: about.relation, by: user, text })
+  rows.put('outbox', { ...key, about, before, ...bodyOf({ is: 'text', text }) })
+}
+
+/** A message keeps its tick if only a question about it is refused. */
+async function refused(rows: Writer, { to, order, statusOf, about, before }: Queued, code: Code): Promise<void> {
+  const message = await rows.get('messages', [to, before?.order ?? order])
+  if (!message || statusOf) return
+  if (!before) return rows.put('messages', { ...message, sent: { is: 'refused', code } })
+  if (about?.relation === Relation.REACTION) {
+    const by = (await value(rows, 'account'))?.user ?? ''
+    return apply(rows, to, before.order, { relation: about.relation, by, text: before.reactions?.[by] ?? '' })
+  }
+  const { content, isEdited, reply, reactions } = before
+  if (about?.relation === Relation.EDIT && message.content.is === 'deleted') return
   // A deletion has deleted the file here.
-  if (content.is === 'file') content.file.isHere = (await rows.get('files', [chat, before.order])) !== undefined
-  if (message) rows.put('messages', { ...message, content, isEdited: before.isEdited })
+  if (content.is === 'file') content.file.isHere = (await rows.get('files', [to, before.order])) !== undefined
+  rows.put('messages', { ...message, content, isEdited, reply, reactions: message.reactions ?? reactions })
 }
 
-/** What the session sends for a stored message. */
-export function outgoing({ before: _, about, ...queued }: Queued): Outgoing {
-  return about ? { ...queued, about: referenceOf(about) } : queued
+function contentFor({ user }: Account, draft: Extract<Draft, { is: 'text' }> | Attachment): Content {
+  if (draft.is === 'text') return { is: 'text', text: draft.text }
+  const { content, name, preview, width, height, text = '' } = draft
+  return { is: 'file', text, file: { owner: user, id: '', name, type: content.type, bytes: content.size, preview, width, height, isHere: true } }
 }
 
-function aboutOf(draft: Draft): Queued['about'] {
-  if (draft.is === 'text' && !draft.replyTo) return undefined
-  const message = draft.is === 'text' ? draft.replyTo : draft.is === 'reaction' ? draft.to : draft.of
-  if (!message?.place) throw new NotSentYet()
-  return { relation: RELATIONS[draft.is], author: message.author, place: message.place }
-}
-
-const RELATIONS = {
-  text: Relation.REPLY,
-  reaction: Relation.REACTION,
-  edit: Relation.EDIT,
-  deletion: Relation.DELETION,
-} as const
-
-function referenceOf({ relation, author, place }: NonNullable<Queued['about']>): Reference {
-  return create(ReferenceSchema, { relation, author, place: toWire(place) })
+function aboutOf(relation: Relation, { author, place }: Message): About {
+  if (!place) throw new NotSentYet()
+  return { relation, author, place }
 }

@@ -21,6 +21,7 @@ import {
   type Receipts,
   type Reference,
   type SendAnswer,
+  SendAnswerSchema,
   type ServerFrame,
   type Signal,
   Status,
@@ -42,11 +43,13 @@ export interface Outgoing {
   kind: Kind
   body: Uint8Array
   about?: Reference
-  /** When the message was first sent, by the server's clock. It stays the same for every repetition. */
+  /** When the message was first sent, by the server's clock. It stays the same for every repetition, unless it is in the future. */
   sentAtMs?: number
+  /** The place of a message that was accepted before. This is only a question for its status. */
+  statusOf?: Cursor
 }
 
-/** Who opens the session, and what it has stored. */
+/** The device that opens the session, and what it has stored. */
 export interface Login {
   user: string
   device: number
@@ -59,8 +62,8 @@ export interface Login {
 /** What the owner of the session must do. */
 export type Effect =
   | { is: 'write'; frame: ClientFrame }
-  /** Store the sending times of these messages, and then call `stamped` for each recipient. */
-  | { is: 'stamp'; messages: Outgoing[] }
+  /** Store the sending times of these messages, and then call `stamped`. */
+  | { is: 'stamp'; to: string; messages: Outgoing[] }
   | { is: 'opened'; welcome: Welcome }
   | { is: 'answered'; message: Outgoing; answer: SendAnswer }
   /** Store these entries, and then call `acknowledge`. */
@@ -68,9 +71,10 @@ export type Effect =
   | { is: 'acknowledged'; cursor: Cursor }
   /** Store these receipts, and then call `acknowledgeReceipts`. */
   | { is: 'receipts'; receipts: Receipts }
-  | { is: 'read'; from: string; isMarked: boolean }
+  /** The final answer to a read mark. */
+  | { is: 'read'; from: string; upTo: Cursor }
   | { is: 'signal'; signal: Signal }
-  /** The session is over. Without a goodbye, the connection is dead. */
+  /** The session is over. Without a goodbye, the connection is dead, or a new session mends something. */
   | { is: 'ended'; goodbye?: Goodbye }
 
 /** A connection is checked when nothing has come for this long. */
@@ -79,6 +83,9 @@ const SILENCE_MS = 20_000
 const PONG_WITHIN_MS = 10_000
 /** First and longest pause before refused messages are sent again. */
 const PAUSE_MS = { first: 250, longest: 30_000 }
+
+/** A sending time that is further ahead of the server's clock was taken from a wrong clock, and is lowered. */
+const AHEAD_MAX_MS = 60_000
 
 /** The messages to one recipient. */
 class Lane {
@@ -95,8 +102,7 @@ class Lane {
   constructor(public chain: bigint) {}
 
   add(message: Outgoing): void {
-    const after = this.waiting.findIndex((other) => other.order > message.order)
-    this.waiting.splice(after < 0 ? this.waiting.length : after, 0, message)
+    this.waiting.splice(this.waiting.findLastIndex((other) => other.order < message.order) + 1, 0, message)
   }
 }
 
@@ -182,11 +188,14 @@ export class Session {
       case 'receipts':
         return [{ is: 'receipts', receipts: frame.value }]
       case 'ack':
-        return frame.value.cursor && !frame.value.error
-          ? [{ is: 'acknowledged', cursor: fromWire(frame.value.cursor) }]
-          : []
-      case 'read':
-        return [{ is: 'read', from: frame.value.from, isMarked: !frame.value.error }]
+        // The hello of the next session repeats a refused acknowledgement.
+        if (frame.value.error || !frame.value.cursor) return [{ is: 'ended' }]
+        return [{ is: 'acknowledged', cursor: fromWire(frame.value.cursor) }]
+      case 'read': {
+        const { from, upTo, error } = frame.value
+        // A mark that is refused for now is repeated with the next mark of its chat, or in the next session.
+        return upTo && !error?.retryable ? [{ is: 'read', from, upTo: fromWire(upTo) }] : []
+      }
       case 'signal':
         return [{ is: 'signal', signal: frame.value }]
       case 'goodbye':
@@ -199,16 +208,19 @@ export class Session {
     }
   }
 
-  /** To be called at `wakeAtMs`, and when the device wakes up. */
+  /** Asks the server for a sign of life. */
+  ping(nowMs: number): Effect {
+    this.#pingedAtMs ??= nowMs
+    return write({ case: 'ping', value: { nonce: 1n } })
+  }
+
+  /** To be called at `wakeAtMs`. */
   wake(nowMs: number): Effect[] {
     if (this.#pingedAtMs !== undefined && nowMs >= this.#pingedAtMs + PONG_WITHIN_MS) {
       return [{ is: 'ended' }]
     }
     const effects = this.#next(nowMs)
-    if (this.#pingedAtMs === undefined && nowMs >= this.#heardAtMs + SILENCE_MS) {
-      this.#pingedAtMs = nowMs
-      effects.push(write({ case: 'ping', value: { nonce: 1n } }))
-    }
+    if (this.#pingedAtMs === undefined && nowMs >= this.#heardAtMs + SILENCE_MS) effects.push(this.ping(nowMs))
     return effects
   }
 
@@ -235,6 +247,8 @@ export class Session {
     const at = lane?.inFlight.findIndex((message) => message.id === answer.id) ?? -1
     const message = lane?.inFlight[at]
     if (!lane || !message) return []
+    // The next session measures the server's clock again.
+    if (answer.error?.code === Code.CLOCK_AHEAD) return [{ is: 'ended' }]
     lane.inFlight.splice(at, 1)
     this.#inFlight -= 1
     const effects: Effect[] = []
@@ -254,9 +268,6 @@ export class Session {
 
   /** Keeps a refused message for another attempt. */
   #stop(lane: Lane, { error }: SendAnswer, message: Outgoing, nowMs: number): void {
-    if (error?.code === Code.CLOCK_AHEAD) {
-      message.sentAtMs = Math.min(message.sentAtMs ?? Infinity, this.#serverTimeMs(nowMs))
-    }
     if (!lane.isStopped) {
       lane.isStopped = true
       const pause = Math.min(PAUSE_MS.first * 2 ** lane.refusals, PAUSE_MS.longest)
@@ -269,42 +280,40 @@ export class Session {
   /** Sends what may be sent now. */
   #next(nowMs: number): Effect[] {
     if (!this.#welcome) return []
-    const { inFlightMax, conversationInFlightMax } = this.#welcome.welcome
+    const { welcome, atMs } = this.#welcome
+    // The clock of the device may be set back.
+    const serverTimeMs = Number(welcome.serverTimeMs) + Math.max(0, nowMs - atMs)
+    return [...this.#lanes.values()].flatMap((lane) => {
+      if (nowMs >= lane.resumesAtMs) lane.resumesAtMs = 0
+      return lane.isStopped || lane.isStamping || lane.resumesAtMs > 0 ? [] : this.#drain(lane, welcome, serverTimeMs)
+    })
+  }
+
+  #drain(lane: Lane, { inFlightMax, conversationInFlightMax, bodyBytesMax }: Welcome, serverTimeMs: number): Effect[] {
     const laneMax = conversationInFlightMax || inFlightMax
+    const isStamped = ({ sentAtMs = Infinity }: Outgoing): boolean => sentAtMs <= serverTimeMs + AHEAD_MAX_MS
     const effects: Effect[] = []
-    const unstamped: Outgoing[] = []
-    for (const lane of this.#lanes.values()) {
-      if (lane.isStopped || lane.isStamping || nowMs < lane.resumesAtMs) continue
-      while (this.#inFlight < inFlightMax && lane.inFlight.length < laneMax) {
-        const message = lane.waiting[0]
-        if (!message) break
-        if (message.sentAtMs === undefined) {
-          lane.isStamping = true
-          const next = lane.waiting.splice(0, laneMax)
-          const sentAtMs = this.#serverTimeMs(nowMs)
-          unstamped.push(...next.map((each) => ({ ...each, sentAtMs: each.sentAtMs ?? sentAtMs })))
-          break
-        }
-        lane.waiting.shift()
-        lane.inFlight.push(message)
-        this.#inFlight += 1
-        effects.push(this.#write(lane, message, message.sentAtMs))
+    while (this.#inFlight < inFlightMax && lane.inFlight.length < laneMax) {
+      const message = lane.waiting[0]
+      if (!message) break
+      if (!isStamped(message)) {
+        lane.isStamping = true
+        const messages = lane.waiting.splice(0, laneMax).map((each) => (isStamped(each) ? each : { ...each, sentAtMs: serverTimeMs }))
+        return [...effects, { is: 'stamp', to: message.to, messages }]
       }
+      lane.waiting.shift()
+      effects.push(message.body.length > bodyBytesMax ? tooLarge(message) : this.#write(lane, message))
     }
-    if (unstamped.length > 0) effects.push({ is: 'stamp', messages: unstamped })
     return effects
   }
 
-  #write(lane: Lane, message: Outgoing, sentAtMs: number): Effect {
-    const { id, to, kind, body, about } = message
+  #write(lane: Lane, message: Outgoing): Effect {
+    const { id, to, kind, body, about, sentAtMs = 0, statusOf } = message
+    lane.inFlight.push(message)
+    this.#inFlight += 1
+    if (statusOf) return write({ case: 'send', value: { id, to, statusOf: toWire(statusOf) } })
     const position = BigInt(lane.position++)
-    const value = { id, to, kind, body, about, chain: lane.chain, position, sentAtMs: BigInt(sentAtMs) }
-    return write({ case: 'send', value })
-  }
-
-  #serverTimeMs(nowMs: number): number {
-    const welcome = this.#welcome
-    return welcome ? Number(welcome.welcome.serverTimeMs) + (nowMs - welcome.atMs) : nowMs
+    return write({ case: 'send', value: { id, to, kind, body, about, chain: lane.chain, position, sentAtMs: BigInt(sentAtMs) } })
   }
 
   #lane(to: string): Lane {
@@ -318,8 +327,19 @@ export function fromWire({ incarnation, seq }: WireCursor): Cursor {
   return { incarnation: Number(incarnation), seq: Number(seq) }
 }
 
+/** Whether a place is at or before a mark. */
+export function covers(mark: Cursor, place: Cursor): boolean {
+  return mark.incarnation === place.incarnation ? mark.seq >= place.seq : mark.incarnation > place.incarnation
+}
+
 export function toWire({ incarnation, seq }: Cursor): WireCursor {
   return create(CursorSchema, { incarnation: BigInt(incarnation), seq: BigInt(seq) })
+}
+
+/** A frame that is much too large would end this session, and each later one. */
+function tooLarge(message: Outgoing): Effect {
+  const answer = create(SendAnswerSchema, { id: message.id, to: message.to, status: Status.REFUSED, error: { code: Code.TOO_LARGE } })
+  return { is: 'answered', message, answer }
 }
 
 type FrameInit = NonNullable<Parameters<typeof create<typeof ClientFrameSchema>>[1]>['frame']

@@ -5,7 +5,7 @@
  * work of a transaction may wait for its own reads only, because a browser ends a transaction that is idle.
  */
 
-import type { Kind, Reference } from '../gen/roost/v1/messaging_pb.js'
+import type { Relation } from '../gen/roost/v1/messaging_pb.js'
 import type { Cursor, Outgoing } from './session.js'
 
 /** Everything about a person or a group that one writes with. */
@@ -20,9 +20,6 @@ export interface Chat {
   /** The last message of others, and up to where the server knows that it was read. */
   lastFrom?: Read
   isReadTo?: number
-  /** My messages up to here were delivered, or read. */
-  delivered?: Cursor
-  read?: Cursor
   draft?: string
   isPinned?: boolean
   isMuted?: boolean
@@ -45,9 +42,12 @@ export interface Read {
   place?: Cursor
 }
 
+/** What a receipt can say. */
+export type Tick = 'delivered' | 'read' | 'expired'
+
 /** Where a message of mine is on its way. */
 export type Sent =
-  | { is: 'queued' | 'accepted' | 'delivered' | 'read' | 'expired' }
+  | { is: 'queued' | 'accepted' | Tick }
   /** `code` is a `Code` of the protocol. */
   | { is: 'refused'; code: number }
 
@@ -59,6 +59,16 @@ export type Content =
   | { is: 'withdrawn' }
   /** News about a group. */
   | { is: 'change'; change: GroupChange }
+  /** Messages that this device will never get: they have expired, or were removed from a full queue. Only in `ROOST_CHAT`. */
+  | { is: 'gap' }
+  /** News about this user's account. Only in `ROOST_CHAT`. */
+  | { is: 'account'; change: AccountChange }
+
+export interface AccountChange {
+  is: 'device-added' | 'device-removed' | 'lock-set' | 'lock-removed'
+  /** The name of the device that was added or removed, or has changed the lock. Empty for an administrator. */
+  device: string
+}
 
 export interface FileInfo {
   owner: string
@@ -72,6 +82,9 @@ export interface FileInfo {
   digest?: Uint8Array
   /** A small JPEG picture. */
   preview?: Uint8Array
+  /** The size of a picture in pixels. Both are set, or neither. */
+  width?: number
+  height?: number
   /** This device has the content. */
   isHere?: boolean
   /** The server does not have it any more. */
@@ -103,7 +116,7 @@ export interface Transfer {
   /** Missing until the upload has begun. */
   id?: string
   /** The message that the file replies to. */
-  about?: Queued['about']
+  about?: About
 }
 
 export interface GroupChange {
@@ -127,8 +140,14 @@ export interface Message {
   content: Content
   /** In the queue of its recipient, or in the group. */
   place?: Cursor
+  /** In this user's queue. Missing for what this device has written, and for notices. */
+  at?: Cursor
   /** Only for messages of mine. */
   sent?: Sent
+  /** Receipts were missed, so this message of mine may have expired. No watermark counts for it. */
+  isInDoubt?: boolean
+  /** Members of the group that do not get this message of mine, because their queues are full. */
+  notDeliveredTo?: string[]
   isEdited?: boolean
   reply?: { author: string; order?: number; text: string; preview?: Uint8Array }
   /** The emoji of each person. */
@@ -143,16 +162,38 @@ export interface Place {
   incarnation: number
   seq: number
   order?: number
-  /** A receipt that came before the answer to the message. */
-  sent?: Sent
+  /** What came before the answer to the message. */
+  early?: Revision[]
+}
+
+/** Names an earlier message. */
+export interface About {
+  relation: Relation
+  author: string
+  place: Cursor
+}
+
+/** A reaction, an edit or a deletion. */
+export interface Revision {
+  relation: Relation
+  by: string
+  text: string
+}
+
+/** A receipt for this user's messages from `first` to `last` in the queue of a chat. A watermark begins at 0. */
+export interface Mark {
+  chat: string
+  incarnation: number
+  tick: Tick
+  first: number
+  last: number
 }
 
 /** A message that the server has not answered yet. */
 export interface Queued extends Omit<Outgoing, 'about'> {
-  kind: Kind
-  about?: Pick<Reference, 'relation' | 'author'> & { place: Cursor }
-  /** What an edit or a deletion has replaced, in case that it is refused. */
-  before?: { order: number; content: Content; isEdited?: boolean }
+  about?: About
+  /** The message as it was before this reaction, edit or deletion, in case that it is refused. */
+  before?: Message
 }
 
 /** A device of an account. */
@@ -169,10 +210,22 @@ export interface Values {
   /** Keys of devices that are being added: a repeated call needs the same key. */
   joining: { user: string; key: Uint8Array }
   cursor: Cursor
-  /** Rises with each new holder of the session. A holder that is not the newest must not write. */
+  /** The server's time at the first session of this device. */
+  sinceMs: number
+  echoes: Echoes
+  /** Each new holder of the session draws a number. A holder that is not the newest must not write. */
   holder: number
   /** The nodes of the cluster, as URLs. */
   nodes: string[]
+}
+
+/** Entries that this device may have caused in its own queue, and has not passed yet. See `gaps.ts`. */
+export interface Echoes {
+  count: number
+  /** When the last one was caused. */
+  atMs: number
+  /** Only accounts with several devices have echoes. */
+  hasOthers: boolean
 }
 
 /** What this device knows about a person or a group. */
@@ -201,6 +254,7 @@ export interface Tables {
   chats: Chat
   messages: Message
   places: Place
+  marks: Mark
   outbox: Queued
   people: Person
   files: FileContent
@@ -216,6 +270,7 @@ export const KEYS = {
   chats: 'id',
   messages: ['chat', 'order'],
   places: ['chat', 'side', 'incarnation', 'seq'],
+  marks: ['chat', 'incarnation', 'tick', 'last'],
   outbox: ['to', 'order'],
   people: 'id',
   files: ['chat', 'order'],
@@ -259,5 +314,8 @@ export async function value<Name extends keyof Values>(
 export function keep<Name extends keyof Values>(rows: Writer, name: Name, value: Values[Name]): void {
   rows.put('values', { name, value } as Value)
 }
+
+/** The chat with gaps and news about the account. No user or group has this name, and nothing can be sent there. */
+export const ROOST_CHAT = '~roost'
 
 export const isGroup = (id: string): boolean => id.startsWith('group.')

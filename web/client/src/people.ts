@@ -1,0 +1,88 @@
+/** The names and pictures of people and groups. They are asked for when they are read, many in one call. */
+
+import { type Calls, Refusal } from './accounts.js'
+import { copied } from './core/body.js'
+import { isGroup, type Person, ROOST_CHAT, type Writer } from './core/store.js'
+import type { Profile } from './gen/roost/accounts/v1/accounts_pb.js'
+
+/** How long a name and picture are shown before they are asked for again. */
+const AGE_MAX_MS = 24 * 60 * 60 * 1000
+/** The most that the server takes in one call. */
+const BATCH_MAX = 100
+/** The shortest pause after a call that has brought nothing. */
+const PAUSE_MS = 5_000
+
+export interface PeopleOptions {
+  calls: Calls
+  isOnline: () => boolean
+  /** Changes the store, and tells all pages that these chats have changed. */
+  write: (chats: string[], work: (rows: Writer) => Promise<void>) => Promise<unknown>
+}
+
+export class People {
+  readonly #wanted = new Set<string>()
+  #timer?: ReturnType<typeof setTimeout>
+  #isBusy = false
+
+  constructor(private readonly options: PeopleOptions) {}
+
+  /** Asks for a name and picture, if they are missing or old. */
+  want(id: string, known: Person | undefined): void {
+    if (!id || id === ROOST_CHAT || (known && Date.now() - known.atMs < AGE_MAX_MS)) return
+    this.#wanted.add(id)
+    this.wake()
+  }
+
+  /** The timer gathers what one screen reads into one call. */
+  wake(afterMs = 0): void {
+    if (this.#isBusy || this.#wanted.size === 0 || !this.options.isOnline()) return
+    this.#isBusy = true
+    this.#timer = setTimeout(() => void this.#run(), afterMs)
+  }
+
+  forget(): void {
+    clearTimeout(this.#timer)
+    this.#wanted.clear()
+    this.#isBusy = false
+  }
+
+  async #run(): Promise<void> {
+    const ids = [...this.#wanted].slice(0, BATCH_MAX)
+    let pauseMs = PAUSE_MS
+    try {
+      const learned = await this.#learn(ids)
+      for (const id of learned) this.#wanted.delete(id)
+      if (learned.length > 0) pauseMs = 0
+    } catch (error) {
+      // Numbers are shown instead of names meanwhile. The next read asks again.
+      for (const id of ids) this.#wanted.delete(id)
+      if (error instanceof Refusal) pauseMs = Math.max(pauseMs, error.retryAfterMs)
+      else console.error('Roost cannot store names', error)
+    }
+    // Missing ones wait behind the others.
+    for (const id of ids) if (this.#wanted.delete(id)) this.#wanted.add(id)
+    this.#isBusy = false
+    this.wake(pauseMs)
+  }
+
+  /** Returns the ids that the server has answered for. */
+  async #learn(users: string[]): Promise<string[]> {
+    const { profiles } = await this.options.calls.getProfiles({ users })
+    const fresh = await Promise.all(Object.entries(profiles).map(([id, profile]) => this.#personOf(id, profile)))
+    const ids = fresh.map(({ id }) => id)
+    await this.options.write(ids, async (rows) => {
+      for (const person of fresh) {
+        const known = await rows.get('people', person.id)
+        // A group keeps its name when this user has left it.
+        const name = person.name || (isGroup(person.id) && known?.name) || ''
+        rows.put('people', { ...known, ...person, name })
+      }
+    })
+    return ids
+  }
+
+  async #personOf(id: string, { name, picture, pictureType }: Profile): Promise<Person> {
+    const group = !name && isGroup(id) ? await this.options.calls.getGroup({ group: id }).catch(() => undefined) : undefined
+    return { id, name: group?.name ?? name, picture: copied(picture), pictureType, atMs: Date.now() }
+  }
+}

@@ -1,0 +1,174 @@
+/** What the table of situations cannot say: a store that fails, several tabs, calls for accounts, and programs that answer. */
+
+import assert from 'node:assert/strict'
+import { test as nodeTest, type TestContext } from 'node:test'
+import { create, fromBinary, toBinary } from '@bufbuild/protobuf'
+import type { Options, Roost } from '../src/client.js'
+import { textOf } from '../src/core/body.js'
+import { keep, type Store } from '../src/core/store.js'
+import { GetProfilesRequestSchema, ProfilesSchema } from '../src/gen/roost/accounts/v1/accounts_pb.js'
+import { Code } from '../src/gen/roost/v1/messaging_pb.js'
+import { openIndexedDb } from '../src/indexeddb.js'
+import { soleOwner, type Told } from '../src/owner.js'
+import { BOB, entry, place, Server, signedUp, type Socket, until } from './server.js'
+
+/** The errors that the library reports are counted instead of printed. */
+function test(name: string, work: (test: TestContext, server: Server, errors: () => number) => Promise<void>): void {
+  void nodeTest(name, { timeout: 30_000 }, (test) => {
+    const { mock } = test.mock.method(console, 'error', () => {})
+    return work(test, new Server(), () => mock.callCount())
+  })
+}
+
+const push = (socket: Socket, ...seqs: bigint[]) => socket.say({ case: 'entries', value: { incarnation: 1n, entries: seqs.map(entry) } })
+const texts = async (roost: Roost) => (await roost.messages(BOB, 100)).map(({ content }) => textOf(content))
+
+/** Lets `answer` give the body for each call of a node. */
+function answerCalls(test: TestContext, answer: (url: string, request: Uint8Array, signal: AbortSignal) => Uint8Array | Promise<Uint8Array>): void {
+  const framed = (flag: number, bytes: Uint8Array) => {
+    const head = Buffer.from([flag, 0, 0, 0, 0])
+    head.writeUInt32BE(bytes.length, 1)
+    return Buffer.concat([head, bytes])
+  }
+  test.mock.method(globalThis, 'fetch', async (url: string, { body, signal }: { body: Uint8Array; signal: AbortSignal }) => {
+    const frames = [framed(0, await answer(url, body.subarray(5), signal)), framed(0x80, Buffer.from('grpc-status: 0\r\n'))]
+    return new Response(Buffer.concat(frames), { headers: { 'content-type': 'application/grpc-web+proto' } })
+  })
+}
+
+/** The tabs of one browser. The first one owns the session. */
+function tabs(): Options['owner'] {
+  const listeners: ((told: Told) => void)[] = []
+  return (hear) => {
+    const owner = soleOwner()
+    const isFirst = listeners.push(hear) === 1
+    const tell = (told: Told) => listeners.forEach((other) => other !== hear && queueMicrotask(() => other(told)))
+    return { ...owner, tell, own: (work) => isFirst && owner.own(work) }
+  }
+}
+
+const ENDS: Record<string, (socket: Socket) => void> = {
+  'refuses the connection': (socket) => socket.onerror?.(),
+  'says goodbye and is silent then': (socket) => socket.say({ case: 'goodbye', value: { error: { code: Code.UNAVAILABLE, retryable: true } } }),
+  'sends a malformed frame': (socket) => socket.onmessage?.({ data: new Uint8Array([0x1a, 0xff]) }),
+  'refuses an acknowledgement': (socket) => socket.say({ case: 'ack', value: { cursor: place(1n), error: { retryable: true } } }),
+}
+
+for (const [name, end] of Object.entries(ENDS)) {
+  test(`the next node is tried when one ${name}`, async (test, server) => {
+    await server.open(test, await signedUp())
+    end(await server.welcome())
+    assert.equal((await server.sockets.next()).url, 'ws://two/session')
+  })
+}
+
+test('after a write that fails, no later frame moves the cursor, and the device is full until it stores again', async (test, server, errors) => {
+  const store = await signedUp()
+  let failures = 0
+  const write: Store['write'] = (work) => (failures-- > 0 ? Promise.reject(new Error('full')) : store.write(work))
+  const roost = await server.open(test, { read: (work) => store.read(work), write, erase: () => store.erase(), close: () => store.close() })
+  const first = await server.welcome()
+  push(first, 1n)
+  await first.heard.next()
+  failures = 1
+  push(first, 2n)
+  push(first, 3n)
+  const second = await server.welcome()
+  assert.deepEqual([second.hello?.attach?.cursor?.seq, first.heard.items, roost.connection.is, errors()], [1n, [], 'full', 1])
+  push(second, 2n, 3n)
+  await until(roost, () => roost.connection.is === 'online')
+  assert.deepEqual(await texts(roost), ['1', '2', '3'])
+})
+
+test('a page that wakes up after another one has taken the session stores nothing, and acknowledges nothing', async (test, server) => {
+  const store = await signedUp()
+  let ended: Promise<void> | undefined
+  const owner: Options['owner'] = () => ({ ...soleOwner(), own: (work) => (ended = work(new AbortController().signal)) })
+  const roost = await server.open(test, store, { owner })
+  const socket = await server.welcome()
+  await store.write(async (rows) => keep(rows, 'holder', -1))
+  push(socket, 1n)
+  socket.say({ case: 'goodbye', value: { error: { code: Code.DISPLACED } } })
+  await ended
+  assert.deepEqual([await texts(roost), socket.heard.items, roost.connection.is], [[], [], 'online'])
+})
+
+test('a service worker attaches with the lowest epoch, and a page that displaces it is no end', async (test, server) => {
+  await server.open(test, await signedUp(), { isBackground: true })
+  const first = await server.welcome()
+  first.say({ case: 'goodbye', value: { error: { code: Code.DISPLACED } } })
+  for (const { hello } of [first, await server.welcome()]) assert.equal(hello?.attach?.client?.term, 0n)
+})
+
+test('all tabs learn of a sign-up, of the connection, and of a sign-out', async (test, server) => {
+  answerCalls(test, () => new Uint8Array())
+  const [name, owner] = [crypto.randomUUID(), tabs()]
+  const tab = async () => server.open(test, await openIndexedDb(name), { owner })
+  const [first, second] = [await tab(), await tab()]
+  await second.link('ann', 'code', 'browser')
+  assert.equal((await server.welcome()).hello?.user, 'ann')
+  const third = await tab()
+  await until(third, () => third.connection.is === 'online')
+  await assert.rejects(third.link('carol', 'code', 'browser'), /sign out first/)
+  await third.signOut()
+  for (const roost of [first, second]) await until(roost, () => !roost.account && roost.connection.is === 'offline')
+  await assert.rejects(second.send(BOB, 'hello'), /no account/)
+  await third.link('carol', 'code', 'browser')
+  assert.equal((await server.welcome()).hello?.user, 'carol')
+})
+
+test('a chat that is read is marked after its acknowledgement is committed', async (test, server) => {
+  const roost = await server.open(test, await signedUp())
+  const socket = await server.welcome()
+  push(socket, 1n)
+  await socket.heard.next()
+  await roost.markRead(BOB)
+  socket.say({ case: 'receipts', value: {} })
+  assert.equal((await socket.heard.next()).case, 'receiptAck')
+  socket.say({ case: 'ack', value: { cursor: place(1n) } })
+  const mark = await socket.heard.next()
+  assert.ok(mark.case === 'read')
+  assert.deepEqual([mark.value.from, mark.value.upTo?.seq], [BOB, 1n])
+})
+
+test('a program goes on after an exception, and two programs give one answer', async (test, server, errors) => {
+  const roost = await server.open(test, await signedUp())
+  for (let program = 0; program < 2; program++) {
+    roost.answer(({ content }) => (textOf(content) === '1' ? assert.fail() : `re ${textOf(content)}`))
+  }
+  push(await server.welcome(), 1n, 2n, 3n)
+  await until(roost, async () => (await texts(roost)).includes('re 3'))
+  assert.deepEqual(await texts(roost), ['1', '2', '3', 're 2', 're 3'])
+  assert.ok(errors() > 0)
+})
+
+test('names are asked for 100 at once, and missing ones again', async (test, server) => {
+  const asked: number[] = []
+  answerCalls(test, (_, request) => {
+    const { users } = fromBinary(GetProfilesRequestSchema, request)
+    const known = users.slice(asked.push(users.length) === 1 ? 10 : 0)
+    return toBinary(ProfilesSchema, create(ProfilesSchema, { profiles: Object.fromEntries(known.map((user) => [user, { name: user }])) }))
+  })
+  const store = await signedUp()
+  await store.write(async (rows) => {
+    for (let at = 0; at < 120; at++) rows.put('chats', { id: `user${at}`, atMs: 0, unread: 0 })
+  })
+  const roost = await server.open(test, store)
+  await roost.chats()
+  await server.welcome()
+  await until(roost, async () => (await store.read((rows) => rows.scan('people'))).length === 121)
+  assert.deepEqual(asked, [100, 30])
+})
+
+test('a call goes to the next node when one is frozen, and the next call begins there', async (test, server) => {
+  const roost = await server.open(test, await openIndexedDb(crypto.randomUUID()))
+  const asked: string[] = []
+  test.mock.timers.enable({ apis: ['setTimeout'] })
+  answerCalls(test, (url, _, signal) => {
+    if (asked.push(url) === 1) test.mock.timers.tick(15_000)
+    signal.throwIfAborted()
+    return new Uint8Array()
+  })
+  for (let call = 0; call < 2; call++) await roost.requestPin('0151 00000001', 'DE')
+  assert.deepEqual(asked, ['one', 'two', 'two'].map((node) => `http://${node}/roost.accounts.v1.Accounts/RequestPin`))
+})
