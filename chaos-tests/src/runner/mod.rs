@@ -6,10 +6,12 @@
 
 pub mod account;
 mod cast;
+mod judge;
 pub mod kinds;
 pub mod matrix;
 pub mod report;
 pub mod scenario;
+mod schedule;
 
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU32;
@@ -20,30 +22,28 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use roost_client::{Credentials, Incoming};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 use crate::accounts::Accounts;
-use crate::checker;
 use crate::history::Event;
 use crate::hosts::Hosts;
 use crate::lab::{Lab, Servers, Setup, until, within};
 use crate::nemesis::growth::FOUNDERS;
-use crate::nemesis::{self, Fault, Field};
+use crate::nemesis::{self, Field};
 use crate::phones::Phones;
 use crate::witness::Witness;
 use crate::workload::{Absent, Circle, Load, Newcomers, Pictures, Plan, Reader, Talkers};
-use account::Row;
 use cast::{Cast, Friends};
-use kinds::{Kind, Needs};
+use judge::judge;
+use kinds::Needs;
 pub use report::Verdict;
 use scenario::Scenario;
+use schedule::schedule;
 
 /// Minimum of messages accepted while a fault lasts.
 pub const LIFE_ACCEPTED: u64 = 1_000;
 /// Minimum of entries delivered while a fault lasts.
 pub const LIFE_DELIVERED: u64 = 100;
-/// Maximum repetitions of a fault that the cluster repairs by itself, to reach these minimums.
-const STRIKES_MAX: usize = 10;
 /// How much longer than its hold time a fault may last for these minimums.
 const LIFE_LIMIT: Duration = Duration::from_secs(90);
 /// Limit until nodes are ready again, including the copy of a shard.
@@ -52,21 +52,6 @@ const RECOVERY_LIMIT: Duration = Duration::from_secs(120);
 const DRAIN_LIMIT: Duration = Duration::from_secs(120);
 /// A device that looks for late copies goes offline after a silence of this length.
 const COPY_PATIENCE: Duration = Duration::from_secs(2);
-/// Longest allowed silence of a shard with a majority. Usual silences are far shorter.
-const UNAVAILABLE_MAX_MS: u64 = 30_000;
-/// The same for [`SERVED_SOON`], where only a leader is gone: ten times the usual silence.
-const SOON_MAX_MS: u64 = 10_000;
-const SERVED_SOON: [&str; 4] = ["kill-one", "kill-leader", "pause-leader", "isolate-leader"];
-/// C8, checked from [`KILLS_MIN`] kills on: the 99th percentile of the time until a dead leader's shards accept messages
-/// again.
-const SERVED_AGAIN_MAX_MS: u64 = 2_000;
-const KILLS_MIN: usize = 100;
-/// Interval of the checks while a fault lasts.
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
-/// Messages accepted before the first fault, and between two faults.
-const QUIET_ACCEPTED: u64 = 500;
-/// Longest part of a scenario's name in the name of its report directory.
-const NAME_MAX: usize = 60;
 
 /// Message ids remembered per sending device and shard. One device needs many, because it fills a queue repeatedly.
 const SENDER_IDS: usize = 100_000_000;
@@ -361,228 +346,6 @@ async fn take_copies(field: &Field, servers: &Servers, device: &Credentials) -> 
     }
     witness.close().await;
     Ok(())
-}
-
-async fn schedule(options: &Options, field: &mut Field, load: &Load) -> Result<()> {
-    let end = Instant::now() + options.least;
-    quiet(load).await?;
-    let mut number = 0;
-    loop {
-        for kind in &options.scenario.faults {
-            // A new generator for each fault: how many numbers the previous fault drew depends on timing.
-            number += 1;
-            field.chance = StdRng::seed_from_u64(options.seed ^ (number << 32));
-            one(options, field, load, *kind)
-                .await
-                .with_context(|| kind.name)?;
-            quiet(load).await?;
-        }
-        if Instant::now() >= end {
-            return Ok(());
-        }
-    }
-}
-
-/// Waits until the load has run for a while without a fault.
-async fn quiet(load: &Load) -> Result<()> {
-    let before = load.progress().accepted();
-    until(
-        LIFE_LIMIT,
-        "messages accepted without a fault",
-        async || {
-            ensure!(!load.has_failed(), "the load ended too early");
-            Ok((load.progress().accepted() >= before + QUIET_ACCEPTED).then_some(()))
-        },
-    )
-    .await
-}
-
-async fn one(options: &Options, field: &mut Field, load: &Load, kind: Kind) -> Result<()> {
-    let before = Life::of(load);
-    for _ in 0..STRIKES_MAX {
-        strike(options, field, load, kind).await?;
-        if !kind.fault().mends_itself() || Life::of(load).is_enough_since(before) {
-            return Ok(());
-        }
-    }
-    bail!("too few messages were accepted or delivered in {STRIKES_MAX} strikes of the fault")
-}
-
-async fn strike(options: &Options, field: &mut Field, load: &Load, kind: Kind) -> Result<()> {
-    let mut fault = kind.fault();
-    if !fault.keeps_majority() {
-        // The messages at risk are those accepted before the fault.
-        sleep(options.hold).await;
-    }
-    let record = |event| field.lab.history.record(event);
-    record(Event::FaultBegins {
-        fault: kind.name.to_owned(),
-        majority: fault.keeps_majority(),
-        mends_itself: fault.mends_itself(),
-    });
-    say(&format!("{}: {}", kind.name, fault.name()));
-    fault.inject(field).await.context("injecting the fault")?;
-    let proof = fault.prove(field).await.context("proving the fault")?;
-    say(&format!("  proved: {proof}"));
-    field.lab.history.record(Event::FaultProved { proof });
-    let lasting = if fault.mends_itself() {
-        // Waiting after the repair would count time without a fault.
-        Ok(())
-    } else {
-        last(options, field, load, fault.as_mut()).await
-    };
-    field.lab.history.record(Event::FaultEnds);
-    // Heal the fault also after a failure, so that later errors have no second cause.
-    fault.heal(field).await.context("healing the fault")?;
-    lasting.context("while the fault lasted")?;
-    let start = Instant::now();
-    within(
-        RECOVERY_LIMIT,
-        "every node is ready and every shard has all its replicas",
-        field.wait_whole(),
-    )
-    .await??;
-    field.lab.history.record(Event::Recovered);
-    say(&format!(
-        "  healed; the cluster was whole after {} ms",
-        start.elapsed().as_millis()
-    ));
-    Ok(())
-}
-
-/// Progress of the load at one moment.
-#[derive(Clone, Copy)]
-struct Life {
-    accepted: u64,
-    delivered: u64,
-}
-
-impl Life {
-    fn of(load: &Load) -> Self {
-        Self {
-            accepted: load.progress().accepted(),
-            delivered: load.progress().delivered(),
-        }
-    }
-
-    fn is_enough_since(self, before: Self) -> bool {
-        self.accepted - before.accepted >= LIFE_ACCEPTED
-            && self.delivered - before.delivered >= LIFE_DELIVERED
-    }
-}
-
-/// Waits until the hold time is over, the fault's steps are done, and the minimum of traffic is reached.
-async fn last(
-    options: &Options,
-    field: &mut Field,
-    load: &Load,
-    fault: &mut dyn Fault,
-) -> Result<()> {
-    let start = Instant::now();
-    let before = Life::of(load);
-    loop {
-        let done = fault.go_on(field).await?;
-        let now = Life::of(load);
-        let alive = !fault.keeps_majority() || now.is_enough_since(before);
-        if done && alive && start.elapsed() >= options.hold {
-            return Ok(());
-        }
-        if load.has_failed() {
-            bail!("the load ended too early");
-        }
-        ensure!(
-            start.elapsed() < options.hold + LIFE_LIMIT,
-            "too little traffic: {} accepted and {} delivered in {:?}, of {LIFE_ACCEPTED} and {LIFE_DELIVERED}",
-            now.accepted - before.accepted,
-            now.delivered - before.delivered,
-            start.elapsed()
-        );
-        sleep(LOOK_INTERVAL).await;
-    }
-}
-
-async fn judge(
-    options: &Options,
-    mut field: Field,
-    failure: Option<anyhow::Error>,
-) -> Result<Verdict> {
-    field.lab.cluster.kill_all().await?;
-    let history = field.lab.history.records()?;
-    let violations = checker::check(&history);
-    let gaps = account::gaps(&history, SHARDS);
-    let rows = account::rows(&history, &gaps);
-    let mut failures: Vec<String> = failure
-        .map(|error| format!("{error:#}"))
-        .into_iter()
-        .collect();
-    failures.extend(lifeless(&rows));
-    failures.extend(too_slow(&rows));
-    let verdict = Verdict::new(options, &history, violations, rows, &gaps, failures);
-    // The joined names of several faults can be too long for a file name.
-    let name: String = options.scenario.name.chars().take(NAME_MAX).collect();
-    let directory = options.out.join(format!("{name}-{}", options.seed));
-    std::fs::create_dir_all(&directory)?;
-    report::write(&directory, options, &history, &verdict)?;
-    say(&format!(
-        "report: {}",
-        directory.join("report.html").display()
-    ));
-    if verdict.passed() {
-        if options.scenario.needs().disks {
-            nemesis::disk::take_off(&field.lab).await?;
-        }
-        field.lab.forget().await?;
-    }
-    Ok(verdict)
-}
-
-/// Checks that each fault was proved, that the load went on, and that no shard was silent for too long.
-fn lifeless(rows: &[Row]) -> Vec<String> {
-    let mut found = Vec::new();
-    for row in rows {
-        let name = &row.fault;
-        // When the cluster repairs a fault by itself, several strikes count as one fault.
-        let alike = |other: &&Row| {
-            std::ptr::eq(*other, row) || row.mends_itself && other.fault == row.fault
-        };
-        let strikes = || rows.iter().filter(alike);
-        let accepted: u64 = strikes().map(|row| row.accepted).sum();
-        let delivered: u64 = strikes().map(|row| row.delivered).sum();
-        if row.proof.is_empty() {
-            found.push(format!("{name}: the fault has no proof of its effect"));
-        } else if row.majority && (accepted < LIFE_ACCEPTED || delivered < LIFE_DELIVERED) {
-            found.push(format!(
-                "too little traffic under {name}: {accepted} accepted, {delivered} delivered"
-            ));
-        }
-        let silence_max_ms = if SERVED_SOON.contains(&name.as_str()) {
-            SOON_MAX_MS
-        } else {
-            UNAVAILABLE_MAX_MS
-        };
-        if row.longest_unavailable_ms > silence_max_ms {
-            found.push(format!(
-                "a shard with a majority did not answer for {} ms around {name}",
-                row.longest_unavailable_ms
-            ));
-        }
-    }
-    found
-}
-
-/// Checks how fast the shards of dead leaders accept messages again.
-fn too_slow(rows: &[Row]) -> Option<String> {
-    let mut times: Vec<u64> = rows.iter().filter_map(|row| row.served_again_ms).collect();
-    times.sort_unstable();
-    let at = (times.len() * 99).div_ceil(100).checked_sub(1)?;
-    let slow = times.len() >= KILLS_MIN && times[at] > SERVED_AGAIN_MAX_MS;
-    slow.then(|| {
-        format!(
-            "after {} kills of leaders the 99th percentile of the time until their shards accepted again is {} ms",
-            times.len(),
-            times[at]
-        )
-    })
 }
 
 fn say(text: &str) {
