@@ -2,6 +2,10 @@
 
 use std::time::Duration;
 
+use super::needs::{
+    CLOCKS, DISKS, FEW_FILES, FIVE, FOUR, GROWS, NOTHING, Needs, ROOT, SHORT, SYNCS, TOGETHER, WIDE,
+};
+use super::parts::PARTS;
 use crate::hosts::{Delay, Harm};
 use crate::nemesis::Fault;
 use crate::nemesis::calls::{Calls, Failing};
@@ -18,7 +22,7 @@ use crate::nemesis::network::{Flapping, Partition, Resets, Shape};
 use crate::nemesis::process::{Kill, PauseLeader, RollingRestart, Victims};
 use crate::nemesis::rivals::{Experiment, Rival};
 use crate::nemesis::slow::SlowDisks;
-use crate::nemesis::together::{Part, Together, Uses};
+use crate::nemesis::together::Together;
 use crate::nemesis::transit::Snapshots;
 use crate::nemesis::weather::{Late, Loss, Squeeze};
 use crate::nemesis::wiped::Wiped;
@@ -61,108 +65,6 @@ impl Kind {
         (self.make)()
     }
 }
-
-/// What must be prepared before the nodes start.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Needs {
-    /// Minimum number of nodes.
-    pub nodes: u16,
-    /// Longer Raft times, for a wide network.
-    pub wide: bool,
-    /// Root, to limit memory and to mount file systems.
-    pub root: bool,
-    /// A separate file system for each node, which can lose power, fill up, freeze and fail. Needs root too.
-    pub disks: bool,
-    /// Logs and tables that are rewritten within seconds, so that snapshots are sent and all of a table is read soon.
-    pub short: bool,
-    /// A separate wall clock for each node.
-    pub clocks: bool,
-    /// Nodes with a low limit of open files.
-    pub few_files: bool,
-    /// Syncs that can be delayed.
-    pub syncs: bool,
-    /// Hosts for nodes that join later, and a zone for each node. Only three nodes create the cluster. Such a fault changes the
-    /// cluster for the faults after it.
-    pub grows: bool,
-}
-
-impl Needs {
-    /// The needs of both.
-    #[must_use]
-    pub fn and(self, other: Self) -> Self {
-        Self {
-            nodes: self.nodes.max(other.nodes),
-            wide: self.wide || other.wide,
-            root: self.root || other.root,
-            disks: self.disks || other.disks,
-            short: self.short || other.short,
-            clocks: self.clocks || other.clocks,
-            few_files: self.few_files || other.few_files,
-            syncs: self.syncs || other.syncs,
-            grows: self.grows || other.grows,
-        }
-    }
-}
-
-/// Three nodes without special needs.
-pub(super) const NOTHING: Needs = Needs {
-    nodes: 3,
-    wide: false,
-    root: false,
-    disks: false,
-    short: false,
-    clocks: false,
-    few_files: false,
-    syncs: false,
-    grows: false,
-};
-const ROOT: Needs = Needs {
-    root: true,
-    ..NOTHING
-};
-const SHORT: Needs = Needs {
-    short: true,
-    ..NOTHING
-};
-const TOGETHER: Needs = Needs {
-    nodes: 5,
-    root: true,
-    disks: true,
-    clocks: true,
-    ..SHORT
-};
-const FIVE: Needs = Needs {
-    nodes: 5,
-    ..NOTHING
-};
-/// Four nodes, with three replicas of each shard.
-const FOUR: Needs = Needs { nodes: 4, ..CLOCKS };
-const DISKS: Needs = Needs {
-    root: true,
-    disks: true,
-    ..NOTHING
-};
-const CLOCKS: Needs = Needs {
-    clocks: true,
-    ..NOTHING
-};
-const FEW_FILES: Needs = Needs {
-    few_files: true,
-    ..NOTHING
-};
-const SYNCS: Needs = Needs {
-    syncs: true,
-    ..NOTHING
-};
-const GROWS: Needs = Needs {
-    nodes: 7,
-    grows: true,
-    ..NOTHING
-};
-const WIDE: Needs = Needs {
-    wide: true,
-    ..NOTHING
-};
 
 /// All faults.
 pub const KINDS: &[Kind] = &[
@@ -533,71 +435,6 @@ pub const KINDS: &[Kind] = &[
         make: || Box::new(Growth::of(Change::Renamed)),
     },
 ];
-
-/// The faults that [`Together`] combines.
-const PARTS: &[Part] = &[
-    takes("kill-leader", || Box::new(Kill::of(Victims::Leader))),
-    takes("pause-leader", || Box::<PauseLeader>::default()),
-    links("isolate-leader", 1, || {
-        Box::new(Partition::new(Shape::IsolateLeader))
-    }),
-    links("one-way-out", 1, || {
-        Box::new(Partition::new(Shape::OneWayOut))
-    }),
-    links("flapping", 1, || Box::<Flapping>::default()),
-    links("resets", 0, || Box::<Resets>::default()),
-    links("loss-light", 0, || Box::new(Loss { percent: 1 })),
-    Part {
-        uses: Uses::Memory,
-        ..takes("memory", || Box::<MemoryLimit>::default())
-    },
-    takes("power-one", || Box::new(PowerLoss::one())),
-    takes("disk-full", || Box::<Full>::default()),
-    takes("disk-hangs", || Box::new(Frozen::new(Pace::Hangs))),
-    takes("disk-stalls", || Box::new(Frozen::new(Pace::Stalls))),
-    takes("disk-slow", || Box::new(Frozen::new(Pace::Slow))),
-    takes("sync-errors", || Box::new(Failing::new(Calls::Syncs))),
-    takes("read-only", || Box::<ReadOnly>::default()),
-    damages("flipped-log", || {
-        Box::new(Damage::dead(Bytes::Log, Wound::Flip))
-    }),
-    damages("flipped-tables", || {
-        Box::new(Damage::running(Bytes::Tables, Wound::Flip))
-    }),
-    Part {
-        takes: 0,
-        ..takes("clock-minutes", || Box::new(Jump::by(600)))
-    },
-    Part {
-        takes: 0,
-        ..takes("clock-years", || Box::new(Jump::by(10 * 365 * 86_400)))
-    },
-];
-
-const fn takes(name: &'static str, make: fn() -> Box<dyn Fault>) -> Part {
-    Part {
-        name,
-        takes: 1,
-        uses: Uses::Nodes,
-        make,
-    }
-}
-
-const fn damages(name: &'static str, make: fn() -> Box<dyn Fault>) -> Part {
-    Part {
-        uses: Uses::Disk,
-        ..takes(name, make)
-    }
-}
-
-const fn links(name: &'static str, takes: u16, make: fn() -> Box<dyn Fault>) -> Part {
-    Part {
-        name,
-        takes,
-        uses: Uses::Links,
-        make,
-    }
-}
 
 const fn delay(least_ms: u64, most_ms: u64) -> Delay {
     Delay {
