@@ -14,6 +14,7 @@ mod parts;
 pub mod report;
 pub mod scenario;
 mod schedule;
+pub mod seconds;
 
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU32;

@@ -9,7 +9,8 @@ use anyhow::{Context as _, Result};
 use serde::Serialize;
 
 use super::Options;
-use super::account::{self, Gap, Row, Second, Sum};
+use super::account::{self, Gap, Row, Sum};
+use super::seconds::{Second, seconds};
 use crate::checker::{About, Violation};
 use crate::history::{ClientRun, Device, Event, Record};
 
@@ -194,7 +195,7 @@ fn page(options: &Options, history: &[Record], verdict: &Verdict) -> Result<Stri
     for failure in &verdict.failures {
         write!(page, "<p><b>{}</b></p>", escaped(failure))?;
     }
-    let seconds = account::seconds(history);
+    let seconds = seconds(history);
     page += "<h2>Accepted (blue) and delivered (green) per second; faults shaded</h2>";
     let rates = [
         (
