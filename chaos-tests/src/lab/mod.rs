@@ -8,8 +8,8 @@ mod memory;
 mod secrets;
 mod servers;
 mod setup;
+mod shards;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::env;
 use std::fs::{self, File};
 use std::future::Future;
@@ -18,16 +18,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use roost_client::{Admin, Credentials, Options, StatusResponse, Trust};
+use roost_client::{Admin, Credentials, Options, Trust};
 pub use roost_local::Certificate;
 use roost_local::{Cluster, Config};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
-use xxhash_rust::xxh3::xxh3_64;
 
 use self::secrets::Secrets;
 pub use self::servers::Servers;
 pub use self::setup::Setup;
+pub use self::shards::shard_of;
 use crate::checker;
 use crate::history::{Device, Event, History};
 use crate::traffic::KeyLog;
@@ -199,74 +199,6 @@ impl Lab {
     #[must_use]
     pub fn through(&self, k: u16, credentials: &Credentials) -> Options {
         self.servers().only(&[k]).options(credentials)
-    }
-
-    /// The shard of a user.
-    #[must_use]
-    pub fn shard_of(&self, user: &str) -> u32 {
-        shard_of(user, self.shards)
-    }
-
-    /// The number of the node that leads a shard, as seen by node `k`. `None` if node `k` knows no leader.
-    ///
-    /// # Errors
-    /// When node `k` does not answer.
-    pub async fn leader_seen_by(&self, k: u16, shard: u32) -> Result<Option<u16>> {
-        let status = self.admin_through(k)?.status().await?;
-        Ok(self.leader_in(&status, shard))
-    }
-
-    fn leader_in(&self, status: &StatusResponse, shard: u32) -> Option<u16> {
-        let leader = status.shards.iter().find(|known| known.id == shard)?;
-        let mut nodes = status.nodes.iter();
-        let node = nodes.find(|node| node.id == leader.leader)?;
-        self.number_of(&node.name)
-    }
-
-    /// The number of the node that leads a user's shard. Waits until there is a leader.
-    ///
-    /// # Errors
-    /// When there is none in time.
-    pub async fn leader_of(&self, user: &str) -> Result<u16> {
-        let shard = self.shard_of(user);
-        let deadline = Instant::now() + RECOVERY_LIMIT;
-        while Instant::now() < deadline {
-            // Each attempt asks a random node: an isolated node answers, but knows no leaders.
-            if let Ok(status) = self.admin()?.status().await
-                && let Some(k) = self.leader_in(&status, shard)
-            {
-                return Ok(k);
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-        bail!("shard {shard} has no leader after {RECOVERY_LIMIT:?}")
-    }
-
-    /// The nodes that hold a replica of each user shard.
-    ///
-    /// # Errors
-    /// When the cluster does not answer.
-    pub async fn holders(&self) -> Result<BTreeMap<u32, BTreeSet<u16>>> {
-        let status = self.admin()?.status().await?;
-        let number = |id: &str| {
-            let known = status.nodes.iter().find(|node| node.id == id)?;
-            self.number_of(&known.name)
-        };
-        let shards = status.shards.iter().filter(|shard| shard.id < self.shards);
-        let holders = shards.map(|shard| {
-            let nodes = shard.replicas.iter().map(|replica| number(&replica.node));
-            let nodes: Option<BTreeSet<u16>> = nodes.collect();
-            Ok((shard.id, nodes.context("a replica is on an unknown node")?))
-        });
-        holders.collect()
-    }
-
-    fn number_of(&self, name: &str) -> Option<u16> {
-        let nodes = self.cluster.nodes();
-        nodes
-            .iter()
-            .find(|node| node.name() == name)
-            .map(roost_local::Node::number)
     }
 
     /// The number of entries in a user's queue, as the cluster counts them.
@@ -452,16 +384,6 @@ fn take_turn() -> Result<File> {
         .with_context(|| format!("cannot open {}", path.display()))?;
     file.lock()?;
     Ok(file)
-}
-
-/// The shard of a user, by the documented hash: the top bits of XXH3-64 over the id's UTF-8 bytes. `shards` is a power of
-/// two.
-#[must_use]
-pub fn shard_of(user: &str, shards: u32) -> u32 {
-    match shards.trailing_zeros() {
-        0 => 0,
-        bits => (xxh3_64(user.as_bytes()) >> (64 - bits)) as u32,
-    }
 }
 
 /// The device that credentials are for.
