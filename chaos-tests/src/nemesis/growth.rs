@@ -1,15 +1,14 @@
 //! Changes of the cluster's nodes while it serves: nodes join, leave, lose their disks or their zone, and get new addresses.
 //!
 //! Each change is disturbed: another node is killed in the middle of it or, if a node is missing already, loses its
-//! connections. The cluster is founded by [`race`], in which the founders are killed while they create it.
+//! connections. The cluster is created in a [race](super::founding).
 
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use rand::Rng as _;
-use rand::rngs::StdRng;
 use roost_client::wire::admin::{RecoverShardRequest, Shard};
 use roost_client::{AdminError, Standing, StatusResponse};
 use tokio::time::sleep;
@@ -18,16 +17,10 @@ use super::process::distinct_shards;
 use super::{EFFECT_LIMIT, Fault, Field, Step};
 use crate::lab::{Lab, until};
 
-/// The nodes that create the cluster. The others join later.
-pub const FOUNDERS: u16 = 3;
 /// Zones of the nodes, in turn.
 const ZONES: u16 = 3;
 /// How many nodes join at once.
 const JOIN_AT_ONCE: usize = 2;
-/// Starts and kills during the creation of the cluster.
-const RACE_STEPS: usize = 20;
-/// Longest time between two of them.
-const RACE_PAUSE_MS: u64 = 800;
 /// Limit until the replicas are placed as a change needs them.
 const SETTLED_LIMIT: Duration = Duration::from_secs(60);
 /// After the death of a node, the other two have everything that is accepted from then on. This is time for what was on its way.
@@ -47,70 +40,6 @@ pub fn prepare(lab: &mut Lab, nodes: u16) {
 
 fn zone(k: u16) -> String {
     format!("[cluster]\nzone = \"zone-{}\"\n", k % ZONES)
-}
-
-/// Starts and kills the founders in random order while they create the cluster. In the end all run.
-///
-/// # Errors
-/// When a process cannot be started or killed.
-pub async fn race(lab: &mut Lab, chance: &mut StdRng) -> Result<()> {
-    for _ in 0..RACE_STEPS {
-        let k = chance.random_range(1..=FOUNDERS);
-        let node = lab.cluster.node_mut(k);
-        if node.is_running() {
-            node.kill().await?;
-        } else {
-            node.start()?;
-        }
-        sleep(Duration::from_millis(chance.random_range(0..RACE_PAUSE_MS))).await;
-    }
-    for k in 1..=FOUNDERS {
-        let node = lab.cluster.node_mut(k);
-        if !node.is_running() {
-            node.start()?;
-        }
-    }
-    Ok(())
-}
-
-/// Checks that the nodes that were killed while they created a cluster belong to a single one.
-#[derive(Debug, Default)]
-pub struct FoundingRace;
-
-impl Fault for FoundingRace {
-    fn name(&self) -> String {
-        "founders killed while they create the cluster".to_owned()
-    }
-
-    fn inject<'a>(&'a mut self, _field: &'a mut Field) -> Step<'a> {
-        Box::pin(async { Ok(()) })
-    }
-
-    fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
-        Box::pin(async move {
-            let mut clusters = Vec::new();
-            let mut starts = 0;
-            for k in 1..=FOUNDERS {
-                starts += field.lab.log(k)?.matches("the node starts").count();
-                clusters.push(field.lab.admin_through(k)?.status().await?.cluster_id);
-            }
-            ensure!(
-                starts > usize::from(FOUNDERS),
-                "no founder was started again"
-            );
-            clusters.dedup();
-            match clusters.as_slice() {
-                [cluster] => Ok(format!(
-                    "the founders were started {starts} times, and belong to cluster {cluster}"
-                )),
-                _ => bail!("the founders belong to clusters {clusters:?}"),
-            }
-        })
-    }
-
-    fn heal<'a>(&'a mut self, _field: &'a mut Field) -> Step<'a> {
-        Box::pin(async { Ok(()) })
-    }
 }
 
 /// What happens to the nodes.

@@ -9,6 +9,7 @@ pub mod crowd;
 pub mod damage;
 pub mod disk;
 pub mod flood;
+pub mod founding;
 pub mod frozen;
 pub mod growth;
 pub mod half;

@@ -31,7 +31,7 @@ use crate::accounts::Accounts;
 use crate::history::Event;
 use crate::hosts::Hosts;
 use crate::lab::{Lab, Servers, Setup, until, within};
-use crate::nemesis::growth::FOUNDERS;
+use crate::nemesis::founding::FOUNDERS;
 use crate::nemesis::{self, Field};
 use crate::phones::Phones;
 use crate::witness::Witness;
@@ -132,7 +132,7 @@ pub async fn run(options: &Options) -> Result<Verdict> {
     if needs.grows {
         nemesis::growth::prepare(&mut lab, nodes);
         let mut chance = StdRng::seed_from_u64(options.seed);
-        nemesis::growth::race(&mut lab, &mut chance).await?;
+        nemesis::founding::race(&mut lab, &mut chance).await?;
     } else {
         lab.cluster.start_all()?;
     }
