@@ -84,7 +84,9 @@ fn on_host(workspace: &Workspace, tool: &str, build: &mut Command) -> Result<()>
     for directory in HOST_DIRECTORIES.into_iter().chain([home.as_str(), &target]) {
         build.args(["--volume", &format!("{directory}:{directory}")]);
     }
-    build.args(["--build-arg", &format!("BASE={HOST_IMAGE}")]);
+    for base in ["BASE", "WEB_BASE"] {
+        build.args(["--build-arg", &format!("{base}={HOST_IMAGE}")]);
+    }
     Ok(())
 }
 

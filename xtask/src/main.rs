@@ -111,9 +111,9 @@ fn ready() -> Result<Workspace> {
 fn up(options: &[&str]) -> Result<()> {
     let workspace = ready()?;
     // First, because it fails at once if npm is missing.
-    let web = web::build(&workspace)?;
+    web::build(&workspace)?;
     story::demo(&workspace)?;
-    story::dev(&workspace, &web, options)
+    story::dev(&workspace, options)
 }
 
 fn demo() -> Result<()> {

@@ -1,7 +1,7 @@
 //! `up` and `demo`: a cluster to try out.
 
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
@@ -34,7 +34,7 @@ pub(crate) fn demo(workspace: &Workspace) -> Result<()> {
 }
 
 /// Replaces this process by `roost dev`, which serves the chat in the directory `web`.
-pub(crate) fn dev(workspace: &Workspace, web: &Path, options: &[&str]) -> Result<()> {
+pub(crate) fn dev(workspace: &Workspace, options: &[&str]) -> Result<()> {
     let roost = build(workspace, &SHOWN, &[])?.join("roost");
     let shown = roost.display();
     // `roost dev` prints the commands to type itself, because it knows its ports and directory.
@@ -43,8 +43,7 @@ pub(crate) fn dev(workspace: &Workspace, web: &Path, options: &[&str]) -> Result
          alias roost={shown}\n"
     );
     let error = Command::new(&roost)
-        .args(["dev", "--web"])
-        .arg(web)
+        .arg("dev")
         .args(options)
         .current_dir(&workspace.root)
         .exec();

@@ -12,14 +12,14 @@ use crate::workspace::{Workspace, run};
 const CHAT: &str = "web";
 const LOCKFILE: &str = "package-lock.json";
 
-/// Builds the directory and returns it.
+/// Builds the directory beside the binaries, where nodes find it, and returns it.
 ///
 /// # Errors
 ///
 /// When npm is missing and cannot be installed from here, or cannot fetch the packages of the lockfiles.
 pub(crate) fn build(workspace: &Workspace) -> Result<PathBuf> {
     let chat = workspace.root.join(CHAT);
-    let built = workspace.target.join("web");
+    let built = workspace.binaries().join("web");
     ensure_javascript()?;
     let installed = chat.join("node_modules").join(LOCKFILE);
     let wanted = chat.join(LOCKFILE);

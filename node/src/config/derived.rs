@@ -1,8 +1,9 @@
 //! Values that follow from one setting, because they must fit together.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
-use super::{Sms, SmsProvider, Storage};
+use super::{Sms, SmsProvider, Storage, Web};
 
 /// Maximum size of unflushed writes: half of the write-ahead log, which would otherwise force a flush earlier.
 const WRITE_BUFFER_BYTES_MAX: u64 = 128 << 20;
@@ -55,5 +56,18 @@ impl Sms {
             countries.any(|code| digits.starts_with(code.as_str()))
         };
         self.provider != SmsProvider::Off && (self.countries.is_empty() || is_listed())
+    }
+}
+
+impl Web {
+    /// The directory of the chat. `None` if there is no setting, and no chat was installed with the program.
+    #[must_use]
+    pub fn directory(&self) -> Option<PathBuf> {
+        if !self.files.as_os_str().is_empty() {
+            return Some(self.files.clone());
+        }
+        let program = std::env::current_exe().ok()?;
+        let places = ["web", "../share/roost/web"].map(|place| program.with_file_name(place));
+        places.into_iter().find(|it| it.join("index.html").exists())
     }
 }
