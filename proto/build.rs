@@ -9,6 +9,7 @@ const FILES: &[&str] = &[
     "roost/storage/v1/cluster.proto",
     "roost/storage/v1/command.proto",
     "roost/storage/v1/rows.proto",
+    "roost/storage/v1/service.proto",
     "roost/peer/v1/peer.proto",
 ];
 
@@ -37,6 +38,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".roost.v1.Send.about")
         .boxed(".roost.v1.Envelope.about")
         .boxed(".roost.storage.v1.SendItem.about")
+        // Only services have one.
+        .boxed(".roost.storage.v1.User.webhook")
         .compile_fds(protox::compile(FILES, ["proto"])?)?;
     // Generates the session code again, with smaller buffers. Only sessions are so numerous that their buffers matter.
     tonic_prost_build::configure()

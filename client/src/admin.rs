@@ -3,12 +3,14 @@
 use bytes::Bytes;
 use roost_proto::admin::admin_client::AdminClient;
 use roost_proto::admin::{
-    Account, AddDeviceRequest, AddDeviceResponse, ExportAccountRequest, ExportedRow,
-    ListAccountsRequest, PauseMovesRequest, RecoverShardRequest, RecoverShardResponse,
-    RemoveAccountRequest, RemoveDeviceRequest, SetStandingRequest, SetStandingResponse, ShardLoss,
-    StatusRequest, StatusResponse, SuspendAccountRequest, UnlockAccountRequest,
+    Account, AddDeviceRequest, AddDeviceResponse, ChangeServiceRequest, ChangeServiceResponse,
+    ExportAccountRequest, ExportedRow, ListAccountsRequest, PauseMovesRequest, RecoverShardRequest,
+    RecoverShardResponse, RemoveAccountRequest, RemoveDeviceRequest, SetStandingRequest,
+    SetStandingResponse, ShardLoss, StatusRequest, StatusResponse, SuspendAccountRequest,
+    UnlockAccountRequest,
 };
-use roost_proto::storage::Standing;
+use roost_proto::storage::service_change::Change;
+use roost_proto::storage::{ServiceChange, Standing};
 use roost_proto::v1::Code;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
@@ -169,6 +171,25 @@ impl Admin {
         })
         .await
         .map(drop)
+    }
+
+    /// Gives or withdraws a token of a service, or sets its webhook, and returns what the service has then. Without a change it only reads.
+    ///
+    /// # Errors
+    /// When the name is not that of a service, the webhook is not allowed, or the call fails.
+    pub async fn change_service(
+        &self,
+        service: &str,
+        change: Option<Change>,
+    ) -> Result<ChangeServiceResponse, AdminError> {
+        let request = ChangeServiceRequest {
+            user: service.to_owned(),
+            change: change.is_some().then_some(ServiceChange { change }),
+        };
+        self.call(request, async |mut client, request| {
+            client.change_service(request).await
+        })
+        .await
     }
 
     /// Removes the registration lock of an account.

@@ -3,6 +3,7 @@
 //! Start with `docs/MESSAGE_PATH.md`, which follows one message through these modules. The lowest layer comes first: a
 //! module uses only modules above it in this list, and a test checks this.
 
+pub mod app_ids;
 pub mod config;
 pub mod faults;
 pub mod limits;
@@ -40,6 +41,7 @@ pub mod controller;
 pub mod session;
 
 pub mod media;
+pub mod services;
 
 pub mod gate;
 

@@ -8,8 +8,8 @@ use roost_chaos_tests::runner::{matrix, scenario};
 use toml::{Table, Value};
 
 use crate::config::{
-    Advertise, Cluster, Config, Documentation, Listen, Log, Media, Push, Queue, Raft, Session, Sms,
-    Storage, Tls, Web, Xmpp,
+    Advertise, App, Cluster, Config, Documentation, Listen, Log, Media, Push, Queue, Raft, Session,
+    Sms, Storage, Tls, Web, Xmpp,
 };
 use crate::metrics::ALL;
 
@@ -93,6 +93,7 @@ fn settings() -> String {
         ("storage", Storage::documentation()),
         ("xmpp", Xmpp::documentation()),
         ("web", Web::documentation()),
+        ("app", App::documentation()),
         ("sms", Sms::documentation()),
         ("media", Media::documentation()),
         ("push", Push::documentation()),

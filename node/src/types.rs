@@ -4,7 +4,8 @@ use std::fmt;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-/// An account: an E.164 phone number for people (`+` and 7 to 15 digits), a lower-case name for services.
+/// An account: an E.164 phone number for people (`+` and 7 to 15 digits), `user.` and an id for the users of an app,
+/// a lower-case name for services.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct UserId(String);
 
@@ -22,6 +23,12 @@ pub const CANARY: &str = "canary-";
 
 /// The addresses of groups begin like this. No account has such an id.
 pub const GROUP: &str = "group.";
+
+/// The accounts of the app's own users begin like this ([`app_ids`](crate::app_ids)).
+pub const APP_USER: &str = "user.";
+
+/// The addresses of the app's own groups begin like this. Only services make such groups.
+pub const APP_GROUP: &str = "group.app.";
 
 /// What is wrong with an identifier from outside.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
@@ -56,6 +63,13 @@ impl UserId {
     #[must_use]
     pub fn is_group(text: &str) -> bool {
         text.starts_with(GROUP)
+    }
+
+    /// Whether this is the name of a service: neither a person nor a group.
+    #[must_use]
+    pub fn is_service(text: &str) -> bool {
+        let others = ["+", APP_USER, GROUP];
+        Self::is_valid(text) && !others.iter().any(|other| text.starts_with(other))
     }
 
     /// Whether [`UserId::parse`] accepts it.

@@ -33,7 +33,7 @@ const PROFILES_WITHIN: Duration = Duration::from_secs(2);
 /// Bytes of pictures after which an answer takes no further profile. gRPC clients refuse more than 4 MiB by default.
 const PICTURES_BYTES_MAX: usize = 2 << 20;
 /// Bytes of a person's name.
-const NAME_BYTES_MAX: usize = 128;
+pub(super) const NAME_BYTES_MAX: usize = 128;
 /// Groups that one contact is in.
 const GROUPS_MAX: usize = 8;
 /// Bytes of a group's name.

@@ -233,15 +233,17 @@ impl Accounts {
     }
 
     async fn read(&self, by: &Identity) -> Result<AccountState, Error> {
+        let account = Some(self.account(&by.user).await?).filter(|it| it.exists);
+        account.ok_or_else(|| refusal::last(Code::NotFound, "the account was removed a moment ago"))
+    }
+
+    /// An account as its shard has it. Empty if there is none.
+    pub(super) async fn account(&self, user: &UserId) -> Result<AccountState, Error> {
         let request = shard_request::Request::ReadAccount(ReadAccount {
-            user: by.user.to_string(),
+            user: user.to_string(),
         });
-        match self.ask(&by.user, request).await? {
-            shard_response::Response::Account(account) if account.exists => Ok(account),
-            shard_response::Response::Account(_) => Err(refusal::last(
-                Code::NotFound,
-                "the account was removed a moment ago",
-            )),
+        match self.ask(user, request).await? {
+            shard_response::Response::Account(account) => Ok(account),
             _ => Err(unexpected()),
         }
     }

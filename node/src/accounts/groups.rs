@@ -113,6 +113,31 @@ impl Accounts {
         self.group(by, &group).await
     }
 
+    /// Changes a group of the app for one of its services, and creates the group if there is none.
+    ///
+    /// # Errors
+    /// `INVALID`, `NOT_FOUND` if a new group would have no member, `QUEUE_FULL` for too many members.
+    pub async fn manage_group(
+        &self,
+        by: &Identity,
+        group: &UserId,
+        edit: GroupEdit,
+    ) -> Result<(), Error> {
+        check_names(edit.add.len() + edit.remove.len())?;
+        let edit = GroupEdit {
+            name: checked_name(&edit.name)?,
+            ..edit
+        };
+        let managed = self.act(by, group, Action::Manage(edit)).await;
+        managed.map_err(|error| match error.code() {
+            Code::NotFound => refusal::last(
+                Code::NotFound,
+                "there is no such group; a new one needs a member",
+            ),
+            _ => error,
+        })
+    }
+
     async fn act(&self, by: &Identity, group: &UserId, action: Action) -> Result<(), Error> {
         let change = command::Command::ChangeGroup(ChangeGroup {
             group: group.to_string(),

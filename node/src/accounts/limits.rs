@@ -14,7 +14,7 @@
 //! Networks are spread over 65,536 buckets by a hash that strangers cannot compute. Networks in the same bucket share its limits, so the
 //! memory is bounded, and no network is ever forgotten to make room for another.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use roost_proto::peer::{Limited, Spend};
@@ -82,18 +82,27 @@ impl Origin {
     }
 }
 
-fn is_public(address: IpAddr) -> bool {
+/// Whether this is the address of one host in the internet.
+pub(crate) fn is_public(address: IpAddr) -> bool {
     match address.to_canonical() {
         IpAddr::V4(address) => {
-            // Carriers and clusters use 100.64.0.0/10 behind address translation (RFC 6598).
-            let is_shared = matches!(address.octets(), [100, 64..=127, ..]);
+            // Carriers and clusters use 100.64.0.0/10 behind address translation (RFC 6598). The others are reserved (RFC 6890).
+            let is_reserved = matches!(
+                address.octets(),
+                [100, 64..=127, ..] | [0 | 224.., ..] | [192, 0, 0, _] | [198, 18 | 19, ..]
+            );
             let is_local = address.is_loopback() || address.is_link_local();
-            !(address.is_private() || is_local || is_shared)
+            !(address.is_private() || is_local || is_reserved)
         }
-        IpAddr::V6(address) => {
-            let is_local = address.is_loopback() || address.is_unicast_link_local();
-            !(address.is_unique_local() || is_local)
-        }
+        // Global addresses are in 2000::/3. Those of Teredo and 6to4 stand for any address of IPv4.
+        IpAddr::V6(address) => match address.segments() {
+            [0x2001, 0, ..] | [0x2002, ..] => false,
+            // A translator stands for the address of IPv4 at the end (RFC 6052).
+            [0x64, 0xff9b, 0, 0, 0, 0, ..] => {
+                is_public(Ipv4Addr::from_bits(address.to_bits() as u32).into())
+            }
+            [first, ..] => (0x2000..0x4000).contains(&first),
+        },
     }
 }
 

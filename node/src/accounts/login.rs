@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use roost_proto::peer::{Authenticate, Authenticated, ReadAccount, shard_request, shard_response};
+use roost_proto::peer::{Authenticate, Authenticated, shard_request, shard_response};
 use roost_proto::storage::Device;
 use roost_proto::v1::{Code, Error};
 
@@ -122,18 +122,9 @@ impl Accounts {
         let Ok(user) = UserId::parse(user) else {
             return Ok(Vec::new());
         };
-        let request = shard_request::Request::ReadAccount(ReadAccount {
-            user: user.to_string(),
-        });
-        match self.ask(&user, request).await? {
-            shard_response::Response::Account(mut account) => {
-                account
-                    .devices
-                    .retain(|device| !device.server_key.is_empty());
-                Ok(account.devices)
-            }
-            _ => Err(unexpected()),
-        }
+        let mut devices = self.account(&user).await?.devices;
+        devices.retain(|device| !device.server_key.is_empty());
+        Ok(devices)
     }
 
     /// As [`Accounts::log_in`], for a call that manages the account.

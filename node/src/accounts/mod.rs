@@ -5,13 +5,16 @@
 //!
 //! The functions take and return the messages of `roost.accounts.v1`, and errors as clients see them.
 
+mod app;
 pub(crate) mod contacts;
 mod devices;
 mod groups;
+mod key_set;
 mod limits;
 mod login;
 mod phone;
 pub(crate) mod published;
+mod services;
 mod sign_up;
 pub(crate) mod signals;
 #[cfg(test)]
@@ -29,7 +32,10 @@ use crate::config::Sms;
 use crate::listener::Connection;
 use crate::router::{Router, refusal};
 use crate::types::UserId;
+use key_set::KeySet;
 use limits::{AddressLimits, Origin};
+
+pub(crate) use limits::is_public;
 
 pub use login::{Credential, Identity};
 
@@ -39,6 +45,7 @@ pub struct Accounts {
     pub router: Arc<Router>,
     sms: Sms,
     limits: AddressLimits,
+    app_keys: KeySet,
 }
 
 impl Accounts {
@@ -48,6 +55,7 @@ impl Accounts {
         Self {
             sms: router.context.config.sms.clone(),
             limits: AddressLimits::new(),
+            app_keys: KeySet::new(&router.context.config.app.keys),
             router,
         }
     }

@@ -5,6 +5,7 @@
 //! machine, so a plain hash is enough and no slow one is needed. A secret is never shown: its type has a redacted
 //! `Debug` and no `Display`.
 
+pub mod jwt;
 mod password;
 
 use std::fmt;
@@ -261,6 +262,19 @@ impl ClusterSecret {
     #[must_use]
     pub fn link_hash(&self, parts: &[&[u8]]) -> [u8; 32] {
         hash(&self.secret, "link", parts)
+    }
+
+    /// The key of the device as which nodes act for a service.
+    #[must_use]
+    pub fn service_key(&self, service: &str) -> [u8; 32] {
+        hash(&self.secret, "service", &[service.as_bytes()])
+    }
+
+    /// The secret with which calls of a service's webhook are signed.
+    #[must_use]
+    pub fn webhook_secret(&self, service: &str, salt: u64) -> String {
+        let parts = [service.as_bytes(), &salt.to_be_bytes()];
+        URL_SAFE_NO_PAD.encode(hash(&self.secret, "webhook", &parts))
     }
 
     /// Stands for these parts in memory and in rows where a number is enough.

@@ -9,6 +9,7 @@ use roost_proto::admin::ExportedRow;
 use super::exit::{Exit, Failure};
 use super::format::printable;
 use super::server::{AdminArgs, ServerArgs, parse_device, parse_user};
+use super::service;
 use crate::types::UserId;
 
 #[derive(Debug, clap::Args)]
@@ -58,6 +59,8 @@ enum Action {
     Unlock(AccountArgs),
     /// Print everything that the cluster stores about an account, one JSON object per line: kind, row. Secrets are left out.
     Export(AccountArgs),
+    #[command(flatten)]
+    Service(service::Action),
 }
 
 #[derive(Debug, clap::Args)]
@@ -87,6 +90,7 @@ pub(super) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
         Action::Resume(args) => suspend(&args, false, server).await,
         Action::Unlock(args) => unlock(&args, server).await,
         Action::Export(args) => export(&args, server).await,
+        Action::Service(action) => service::run(action, server).await,
     }
 }
 

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::exit::{Exit, Failure};
 use super::signals::Stop;
-use crate::config::Token;
+use crate::config::{Token, Web};
 use crate::node::ADMIN_SERVERS_FILE;
 use crate::tls::development::SelfSigned;
 
@@ -57,9 +57,15 @@ pub(super) struct Args {
     /// .roost/tls.crt if they run in the same directory; otherwise name the file with --ca.
     #[arg(long)]
     tls: bool,
-    /// Serve the chat for browsers that `cargo xtask web` has built in this directory.
+    /// Serve the chat for browsers from this directory [default: `web` beside this program, which `cargo xtask web` builds].
     #[arg(long, value_name = "DIR")]
     web: Option<PathBuf>,
+    /// Let the users of your app log in with tokens: the URL or the path of its JSON Web Key Set.
+    #[arg(long, value_name = "URL_OR_FILE")]
+    app_keys: Option<String>,
+    /// Let pages of this site use the nodes, such as http://127.0.0.1:8080. May be repeated.
+    #[arg(long = "origin", value_name = "URL")]
+    origins: Vec<String>,
 }
 
 /// How the cluster was created, and how many nodes it has now.
@@ -93,12 +99,8 @@ pub(super) async fn run(args: Args) -> Result<Exit, Failure> {
         .nodes(record.nodes)
         .shards(record.shards)
         .token(record.token.reveal())
-        .base_port(args.base_port);
-    if let Some(files) = &args.web {
-        let files = std::path::absolute(files).map_err(file_error(files))?;
-        let files = toml::Value::from(files.to_string_lossy().as_ref());
-        config = config.toml(format!("[web]\nfiles = {files}"));
-    }
+        .base_port(args.base_port)
+        .toml(settings(&args)?.to_string());
     let texts = Texts::start(dir).await?;
     config = config.texts(&texts);
     if settle_certificate(dir, args.tls)? {
@@ -129,6 +131,29 @@ pub(super) async fn run(args: Args) -> Result<Exit, Failure> {
     eprintln!("stopping ...");
     cluster.stop(STOP_GRACE).await?;
     Ok(Exit::Done)
+}
+
+/// The settings of all nodes that follow from the options. Webhooks may call programs on this host.
+fn settings(args: &Args) -> Result<toml::Table, Failure> {
+    let absolute = |path: &Path| -> Result<String, Failure> {
+        let path = std::path::absolute(path).map_err(file_error(path))?;
+        Ok(path.to_string_lossy().into_owned())
+    };
+    let files = args.web.as_deref().map(absolute).transpose()?;
+    let keys = match &args.app_keys {
+        Some(file) if !file.contains("://") => absolute(Path::new(file))?,
+        url => url.clone().unwrap_or_default(),
+    };
+    let (files, origins) = (files.unwrap_or_default(), args.origins.clone());
+    Ok(toml::toml! {
+        [web]
+        files = files
+        origins = origins
+
+        [app]
+        keys = keys
+        private_hosts = ["127.0.0.1", "::1", "localhost"]
+    })
 }
 
 /// Prints the text messages and wake-ups that the nodes send to phones. Never returns.
@@ -232,7 +257,7 @@ fn introduce(args: &Args, record: &Record, cluster: &Cluster) -> io::Result<()> 
     } else {
         ca
     };
-    if args.web.is_some() {
+    if args.web.is_some() || Web::default().directory().is_some() {
         // A browser keeps the data of each address apart.
         let pages = cluster.nodes().iter().take(2).map(|node| node.web_url());
         let pages: Vec<String> = pages.collect();

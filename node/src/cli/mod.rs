@@ -22,6 +22,7 @@ mod nodes;
 mod register;
 mod send;
 mod server;
+mod service;
 mod shard;
 mod signals;
 mod status;

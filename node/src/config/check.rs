@@ -37,6 +37,14 @@ impl Config {
             "media.bucket",
             "must be a URL like s3://bucket/path",
         )?;
+        if self.app.keys.contains("://") {
+            self.check_url("app.keys", &self.app.keys)?;
+        }
+        require(
+            !self.app.audience.is_empty(),
+            "app.audience",
+            "is empty; name the claim `aud` of your tokens",
+        )?;
         self.check_sms()?;
         self.check_push()
     }

@@ -21,8 +21,8 @@ pub use check::is_loopback;
 #[cfg(test)]
 pub(crate) use settings::Documentation;
 pub use settings::{
-    Advertise, Cluster, Config, Listen, Log, LogFormat, Media, Push, Queue, Raft, Session, Sms,
-    SmsProvider, Storage, Tls, Token, Web, Xmpp,
+    Advertise, App, Cluster, Config, Listen, Log, LogFormat, Media, Push, Queue, Raft, Session,
+    Sms, SmsProvider, Storage, Tls, Token, Web, Xmpp,
 };
 
 /// An error in a config.

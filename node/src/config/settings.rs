@@ -117,6 +117,8 @@ section! {
         xmpp: Xmpp = Xmpp::default();
         /// The port for browsers.
         web: Web = Web::default();
+        /// Your own app.
+        app: App = App::default();
         /// Text messages to phones.
         sms: Sms = Sms::default();
         /// Services that wake devices.
@@ -133,7 +135,7 @@ section! {
     Listen {
         /// For clients (gRPC). Beyond loopback it needs `tls.certificate` or `insecure`.
         client: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 7400));
-        /// For browsers (HTTP): the chat, sign-up, and XMPP over WebSocket. As safe as `listen.client`.
+        /// For browsers and programs (HTTP): the chat, sign-up, the API for services, and XMPP over WebSocket. As safe as `listen.client`.
         web: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 7700));
         /// For XMPP clients. With `tls.certificate` they must use STARTTLS, otherwise they may.
         xmpp: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 5222));
@@ -182,13 +184,29 @@ section! {
 section! {
     /// The port for browsers.
     Web {
-        /// Directory of the chat, which `cargo xtask web` builds. If empty, the node serves no chat.
+        /// Directory of the chat, which `cargo xtask web` builds. Empty: `web` beside the program, or `../share/roost/web` from there.
         files: PathBuf = PathBuf::new();
         /// Origins of other sites whose pages may open sessions here, such as `https://www.example.com`.
         origins: Vec<String> = Vec::new();
         /// Where people reach this port, such as `https://chat.example.com`, for links to files. Empty: the address in `listen.web`, or
         /// `xmpp.domain` if the node listens on every address.
         url: String = String::new();
+    }
+}
+
+section! {
+    /// Your own app: its users, and the programs that write to them. See [APPS.md](APPS.md).
+    App {
+        /// The public keys with which your backend signs the tokens of its users: the URL or the path of a JSON Web Key Set. It is read
+        /// again after a minute, and for a token with an unknown key. Empty: there is no login by token.
+        keys: String = String::new();
+        /// The claim `aud` of these tokens. It keeps out tokens that the same keys have signed for another purpose.
+        audience: String = "roost".to_owned();
+        /// Their claim `iss`. Set it if the keys are those of a provider with other customers. Empty: it is not checked.
+        issuer: String = String::new();
+        /// Hosts of webhooks that may be in a private network, and may be called without TLS. All other webhooks need `https://` and
+        /// a public address.
+        private_hosts: Vec<String> = Vec::new();
     }
 }
 

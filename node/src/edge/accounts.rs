@@ -14,7 +14,8 @@ use roost_proto::accounts::{
     RenameDeviceResponse, RequestPinRequest, RequestPinResponse, SetBlockedRequest,
     SetBlockedResponse, SetContactRequest, SetContactResponse, SetProfileResponse,
     SetPushTargetRequest, SetPushTargetResponse, SetRegistrationLockRequest,
-    SetRegistrationLockResponse, SubscribeRequest, SubscribeResponse, VerifyPinRequest,
+    SetRegistrationLockResponse, SubscribeRequest, SubscribeResponse, TokenLoginRequest,
+    TokenLoginResponse, VerifyPinRequest,
 };
 use roost_proto::v1::{self, Code};
 use tonic::metadata::MetadataMap;
@@ -112,6 +113,14 @@ impl Accounts for AccountsService {
         let (connection, accounts) = self.enter(&request)?;
         let linked = accounts.link_device(&connection, request.into_inner());
         answer(linked.await)
+    }
+
+    async fn token_login(
+        &self,
+        request: Request<TokenLoginRequest>,
+    ) -> Result<Response<TokenLoginResponse>, Status> {
+        let (_, accounts) = self.enter(&request)?;
+        answer(accounts.token_login(request.into_inner()).await)
     }
 
     async fn create_link_code(

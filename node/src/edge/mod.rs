@@ -2,6 +2,7 @@
 
 pub mod accounts;
 pub mod admin;
+mod api;
 pub(crate) mod frames;
 pub mod grpc;
 pub mod http;

@@ -51,7 +51,7 @@ pub(super) async fn enter<'g>(
     Ok((by, media))
 }
 
-/// An error as a browser sees it.
+/// An error as a browser or a program sees it.
 pub(super) struct Refused(pub(super) v1::Error);
 
 impl From<v1::Error> for Refused {
@@ -67,9 +67,10 @@ impl IntoResponse for Refused {
             Code::TooManyRequests => StatusCode::TOO_MANY_REQUESTS,
             Code::Internal => StatusCode::INTERNAL_SERVER_ERROR,
             Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+            Code::Forbidden | Code::Suspended => StatusCode::FORBIDDEN,
             Code::NotFound => StatusCode::NOT_FOUND,
             Code::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
-            Code::QueueFull => StatusCode::INSUFFICIENT_STORAGE,
+            Code::QueueFull | Code::SenderQuota => StatusCode::INSUFFICIENT_STORAGE,
             _ if error.retryable => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::BAD_REQUEST,
         };

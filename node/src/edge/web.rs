@@ -1,4 +1,4 @@
-//! The port for browsers: the chat, sessions over WebSocket, accounts over gRPC-Web, and XMPP over WebSocket (RFC 7395).
+//! The port for browsers: the chat, sessions over WebSocket, accounts over gRPC-Web, the API for programs, and XMPP over WebSocket (RFC 7395).
 //!
 //! A page keeps its device's key in the browser. So its policy lets it connect to the nodes of this cluster only, and only pages
 //! of these nodes and of `web.origins` can use the answers of this port.
@@ -29,7 +29,7 @@ use tower_http::services::ServeDir;
 
 use super::accounts::{ACCOUNT_BYTES_MAX, AccountsService};
 use super::requests::Refused;
-use super::{frames, media, requests};
+use super::{api, frames, media, requests};
 use crate::gate::Gate;
 use crate::listener::{self, Connection, ConnectionPermit, Listener, STRANGERS_BYTES_MAX};
 use crate::push;
@@ -164,11 +164,12 @@ fn routes(web: Web) -> Router {
         .route(WEBSOCKET, get(websocket))
         .route("/.well-known/host-meta", get(host_meta))
         .route("/.well-known/host-meta.json", get(host_meta_json));
-    let files = &gate.context.config.web.files;
-    let routes = if files.as_os_str().is_empty() {
-        routes.route("/", get(no_chat))
-    } else {
-        routes.fallback_service(ServeDir::new(files).precompressed_gzip())
+    let routes = match gate.context.config.web.directory() {
+        Some(files) => {
+            let files = ServeDir::new(files).precompressed_gzip();
+            routes.fallback_service(middleware::from_fn(caching).layer(files))
+        }
+        None => routes.route("/", get(no_chat)),
     };
     routes
         // Only a request with a route counts as valid.
@@ -178,6 +179,7 @@ fn routes(web: Web) -> Router {
         }))
         .with_state(web)
         .merge(calls)
+        .merge(api::routes(Arc::clone(&gate)))
         .layer(middleware::map_response(move |response: Response| {
             std::future::ready(with_policy(&gate, response))
         }))
@@ -226,8 +228,27 @@ fn with_policy(gate: &Gate, mut response: Response) -> Response {
     response
 }
 
+/// Lets browsers keep the files that have a hash of their content in their names. They must ask again for all others, and not by the time
+/// of a file: an older build has older files. The chat's service worker keeps each build as a whole.
+async fn caching(mut request: Request, next: middleware::Next) -> Response {
+    let name = request.uri().path().trim_end_matches(".js");
+    let hash = name.rsplit_once('-').map_or("", |(_, hash)| hash);
+    let is_hash = |letter: u8| letter.is_ascii_uppercase() || letter.is_ascii_digit();
+    let is_hashed = hash.len() == 8 && hash.bytes().all(is_hash);
+    request.headers_mut().remove(header::IF_MODIFIED_SINCE);
+    let mut response = next.run(request).await;
+    let caching = if is_hashed && response.status().is_success() {
+        "max-age=31536000, immutable"
+    } else {
+        "no-cache"
+    };
+    let headers = response.headers_mut();
+    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static(caching));
+    response
+}
+
 async fn no_chat() -> (StatusCode, &'static str) {
-    let why = "This node serves no chat: build it with `cargo xtask web`, and set web.files to its directory.\n";
+    let why = "This node serves no chat: build it with `cargo xtask web`, and put it beside the program as `web`, or set web.files.\n";
     (StatusCode::NOT_FOUND, why)
 }
 

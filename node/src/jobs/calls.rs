@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use reqwest::{Client, ClientBuilder, RequestBuilder, header, redirect};
+use reqwest::{Client, ClientBuilder, RequestBuilder, Response, header, redirect};
 use ring::hmac;
 use serde_json::Value;
 
@@ -70,6 +70,24 @@ pub(crate) fn builder() -> ClientBuilder {
         .timeout(ANSWER_TIMEOUT)
         .redirect(redirect::Policy::none())
         .no_proxy()
+}
+
+/// The content of an answer. `None` if it has more than `bytes_max`.
+///
+/// # Errors
+/// When the connection breaks, or the call's time is over.
+pub(crate) async fn body(
+    mut answer: Response,
+    bytes_max: usize,
+) -> reqwest::Result<Option<Vec<u8>>> {
+    let mut body = Vec::new();
+    while let Some(part) = answer.chunk().await.map_err(reqwest::Error::without_url)? {
+        if body.len() + part.len() > bytes_max {
+            return Ok(None);
+        }
+        body.extend_from_slice(&part);
+    }
+    Ok(Some(body))
 }
 
 /// Reads the file that a setting names, without white space at both ends.

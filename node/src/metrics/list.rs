@@ -296,6 +296,14 @@ metrics! {
     Gauge SENDING_TEXTS = "roost_sms_sending_messages", Count;
         "Text messages that this node is sending to the provider, bounded by 32."
 
+    // Webhooks of services.
+    Counter WEBHOOK_CALLS = "roost_webhook_calls_total", Count, by "result";
+        "Attempts to bring messages to the webhook of a service, by result: done, retried (will be tried again)."
+    Counter REFUSED_REPLIES = "roost_webhook_refused_replies_total", Count;
+        "Replies of webhooks that were not sent, because they were malformed or their recipient has refused them for good."
+    Gauge CALLING_WEBHOOKS = "roost_webhook_open_calls", Count;
+        "Webhooks that this node is calling, bounded by 32."
+
     // Wake-ups of devices.
     Counter WAKES = "roost_push_wakes_total", Count, by "result";
         "Wake-ups by result: sent, retried (will be tried again), invalid_token (the device is not woken any more)."

@@ -34,6 +34,7 @@ use crate::media::Bucket;
 use crate::metrics::{self, Exposition};
 use crate::peer::grpc::Dialer;
 use crate::peer::{LinkLimits, Links, Peers as _, StoreAges};
+use crate::services::Webhooks;
 use crate::storage::{Store, syncer::Syncer};
 use crate::tls::public::Certificate;
 use crate::types::NodeId;
@@ -109,13 +110,17 @@ pub async fn run(config: Config) -> anyhow::Result<Ended> {
     Ok(drain(context, node, listeners).await)
 }
 
-/// Starts the workers that send PINs to phones and wake devices.
+/// Starts the workers that send PINs to phones, wake devices and call webhooks.
 fn do_external_jobs(node: &Core, provider: Option<sms::Provider>, services: push::Services) {
     let (context, router) = (&node.router.context, || Arc::clone(&node.router));
     let mut jobs = node.router.replicas.external_jobs().into_iter();
     if let Some(texts) = jobs.next() {
         let worker = Worker::new(router(), sms::Texts::new(router(), provider));
         context.spawn(worker.run(texts));
+    }
+    if let Some(calls) = jobs.next_back() {
+        let webhooks = Webhooks::new(Arc::clone(&node.sessions));
+        context.spawn(Worker::new(router(), webhooks).run(calls));
     }
     let services = Arc::new(services);
     for (service, wakes) in push::ALL.into_iter().zip(jobs) {

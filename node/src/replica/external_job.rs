@@ -9,8 +9,8 @@ use crate::types::ShardId;
 /// Jobs of one service that wait for its worker, of all shards that this node leads. Beyond it, jobs wait in their shards'
 /// timetables.
 const WAITING_MAX: usize = 32;
-/// The provider of text messages, and the push services by their numbers.
-const SERVICES: usize = 5;
+/// The provider of text messages, the push services by their numbers, and the webhooks of services.
+const SERVICES: usize = 6;
 
 /// A due job. It stays in the timetable until a `FinishJob` command for it is applied.
 #[derive(Clone, Debug, PartialEq)]
@@ -28,7 +28,7 @@ pub struct ExternalJob {
 pub struct JobQueues([mpsc::Sender<ExternalJob>; SERVICES]);
 
 impl JobQueues {
-    /// The queues, and their other ends: for text messages, and for the push services in the order of their numbers.
+    /// The queues, and their other ends: for text messages, for the push services in the order of their numbers, and for webhooks.
     #[must_use]
     pub fn new() -> (Self, Vec<mpsc::Receiver<ExternalJob>>) {
         let mut waiting = Vec::with_capacity(SERVICES);
@@ -48,6 +48,7 @@ impl JobQueues {
                 let service = wake.target.as_ref().map_or(0, |target| target.service);
                 self.0.get(usize::try_from(service).ok()?)
             }
+            Some(job::Job::CallWebhook(_)) => self.0.last(),
             _ => None,
         }
     }

@@ -28,6 +28,8 @@ pub fn encode(command: command::Command) -> Proposal {
     let needs_time = matches!(
         command,
         command::Command::AddDevice(_)
+            | command::Command::AddAppUser(_)
+            | command::Command::ChangeService(_)
             | command::Command::RemoveDevice(_)
             | command::Command::SeeDevice(_)
             | command::Command::CreateLink(_)
@@ -54,6 +56,7 @@ pub fn encode(command: command::Command) -> Proposal {
         command::Command::SetBlocked(set) => user_hash(&set.user),
         command::Command::SetLock(set) if set.by_device != 0 => user_hash(&set.user),
         command::Command::SetPush(set) => user_hash(&set.user),
+        command::Command::AddAppUser(add) => user_hash(&add.user),
         command::Command::LookUp(up) => user_hash(&up.user),
         command::Command::ChangeMedia(change) if change.by_device != 0 => user_hash(&change.user),
         command::Command::ChangeGroup(change) => user_hash(&change.by),

@@ -23,17 +23,28 @@ use crate::storage::Error;
 
 /// Adds a device. A repeated call with the same key gets the same answer.
 pub(super) fn add(step: &mut Step<'_, '_>, add: &AddDevice) -> Result<Outcome, Error> {
-    let mut user = match joined(step, add)? {
-        Ok(user) => user,
-        Err(outcome) => return Ok(outcome),
-    };
+    match joined(step, add)? {
+        Ok(user) => admit(step, user, add, false),
+        Err(outcome) => Ok(outcome),
+    }
+}
+
+/// Adds a device to this account. A device that comes `by_token` takes the place of the one that was away for longest if the account is
+/// full, because its user may have no other device at hand to remove one.
+pub(super) fn admit(
+    step: &mut Step<'_, '_>,
+    mut user: User,
+    add: &AddDevice,
+    by_token: bool,
+) -> Result<Outcome, Error> {
     if user.devices.iter().any(|known| known.name == add.name) {
         return Ok(refused(
             Code::AlreadyExists,
             "a device of this name has another key",
         ));
     }
-    if user.devices.len() >= step.limits.devices_max as usize {
+    let is_full = user.devices.len() >= step.limits.devices_max as usize;
+    if is_full && !by_token {
         return Ok(refused(
             Code::TooManyDevices,
             "the account already has the maximum number of devices",
@@ -45,13 +56,16 @@ pub(super) fn add(step: &mut Step<'_, '_>, add: &AddDevice) -> Result<Outcome, E
             "too many devices were added while entries wait for older devices",
         ));
     }
+    if is_full {
+        user = remove_oldest(step, &add.user, user)?;
+    }
     let mut device = new_device(step, &mut user, &add.name, &add.key_hash);
     device.has_password = add.has_password;
     device.server_key.clone_from(&add.server_key);
     if !add.link_hash.is_empty() {
         account::end_link(step, &add.user)?;
     }
-    if !add.link_hash.is_empty() || add.by_device != 0 {
+    if !add.link_hash.is_empty() || add.by_device != 0 || by_token {
         notices::tell(step, &add.user, &mut user, &device, DeviceChange::Added)?;
     }
     // A new device starts at the end of the queue, behind the notice of itself. The first device of a user starts with the
@@ -187,6 +201,16 @@ pub(super) fn remove_idle(step: &mut Step<'_, '_>, name: &str) -> Result<(), Err
     }
 }
 
+/// Removes the device that was not connected for the longest time, and returns the user.
+fn remove_oldest(step: &mut Step<'_, '_>, name: &str, mut user: User) -> Result<User, Error> {
+    let order = |device: &Device| (device.seen_day, device.device);
+    let oldest = user.devices.iter().map(order).min();
+    let is_oldest = |device: &mut Device| Some(order(device)) == oldest;
+    let gone: Vec<Device> = user.devices.extract_if(.., is_oldest).collect();
+    leave(step, name, user, &gone, Some(DeviceChange::WasIdle))?;
+    Ok(step.account(name)?.expect("`leave` has stored the user"))
+}
+
 /// The account that a new device joins, or the answer if it joins none.
 fn joined(step: &mut Step<'_, '_>, add: &AddDevice) -> Result<Result<User, Outcome>, Error> {
     let account = step.account(&add.user)?;
@@ -257,8 +281,8 @@ fn new_device(step: &Step<'_, '_>, user: &mut User, name: &str, key_hash: &bytes
     }
 }
 
-/// Stores a user whose devices have changed, and everything that follows from their number.
-fn store(step: &mut Step<'_, '_>, name: &str, mut user: User) -> Result<(), Error> {
+/// Stores a new user, or one whose devices have changed, and everything that follows from their number.
+pub(super) fn store(step: &mut Step<'_, '_>, name: &str, mut user: User) -> Result<(), Error> {
     let before = step.account(name)?;
     if before.is_none() {
         step.sums.accounts += 1;

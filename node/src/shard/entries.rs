@@ -8,7 +8,7 @@ use roost_proto::storage::{Entry, QueueShare, User};
 use roost_proto::v1::{Cursor, Envelope};
 
 use super::step::{Step, less};
-use super::{asleep, numbered, schedule, texts};
+use super::{asleep, numbered, schedule, texts, webhooks};
 use crate::storage::Error;
 use crate::storage::keys::Key;
 use crate::types::UserHash;
@@ -103,6 +103,7 @@ pub(super) fn append(
     step.sums.queued_bytes += bytes;
     schedule::expire_by(step, name, user, expires_ms);
     asleep::note(step, name, user, seq, &envelope, expires_ms);
+    webhooks::note(step, name, user, seq, &envelope);
     texts::note(step, name, seq, &envelope);
     let entry = Entry {
         envelope: Some(envelope),

@@ -6,7 +6,7 @@
 //! others hear of new members when all shards have answered, or after [`NEWS_MS`]. Nobody hears of users who do not join. So the work
 //! grows with the number of members, whoever they are.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use roost_proto::accounts::Profile;
 use roost_proto::storage::change_group::Action;
@@ -23,7 +23,7 @@ use super::step::{DAY_MS, Step};
 use super::{erasure, outbox, timetable};
 use crate::storage::Error;
 use crate::storage::keys::Key;
-use crate::types::UserId;
+use crate::types::{APP_GROUP, UserId};
 
 /// Users that one change names.
 pub const NAMES_MAX: usize = MEMBERS_MAX;
@@ -49,7 +49,7 @@ pub(super) fn change(step: &mut Step<'_, '_>, change: &ChangeGroup) -> Result<Ou
     let Some(action) = action.filter(|_| UserId::is_group(name) && is_person(by)) else {
         return Ok(refused(Code::Invalid, "this is no change of a group"));
     };
-    if let Some(why) = flaw(action) {
+    if let Some(why) = flaw(name, action) {
         return Ok(refused(Code::Invalid, why));
     }
     let before = match (step.txn.user(name)?, action) {
@@ -57,6 +57,7 @@ pub(super) fn change(step: &mut Step<'_, '_>, change: &ChangeGroup) -> Result<Ou
         (Some(_), Action::Create(_)) => return Ok(done(false)),
         (Some(user), _) => Roster::load(step, name, user)?,
         (None, Action::Create(_)) => Roster::new(step, name)?,
+        (None, Action::Manage(edit)) if adds_a_member(edit) => Roster::new(step, name)?,
         (None, _) => return Ok(refused(Code::NotFound, NOT_A_MEMBER)),
     };
     let mut after = before.clone();
@@ -67,6 +68,7 @@ pub(super) fn change(step: &mut Step<'_, '_>, change: &ChangeGroup) -> Result<Ou
             after.begin();
             apply(step, &before, after, by, edit, false)
         }
+        Action::Manage(edit) => apply(step, &before, after, by, edit, false),
         Action::Edit(edit) => match before.check_right(by, edit) {
             Ok(()) => apply(step, &before, after, by, edit, false),
             Err(refusal) => Ok(refusal),
@@ -86,9 +88,16 @@ pub(super) fn change(step: &mut Step<'_, '_>, change: &ChangeGroup) -> Result<Ou
 }
 
 /// Why an action is refused before any row is read.
-fn flaw(action: &Action) -> Option<&'static str> {
-    let (Action::Create(edit) | Action::Edit(edit)) = action else {
-        return None;
+fn flaw(group: &str, action: &Action) -> Option<&'static str> {
+    let is_of_app = group.starts_with(APP_GROUP);
+    let edit = match action {
+        // A user could otherwise take the address before the app does, and get the app's messages to it.
+        Action::Create(_) if is_of_app => {
+            return Some("only services make groups with such an address");
+        }
+        Action::Manage(_) if !is_of_app => return Some("this is no group of the app"),
+        Action::Create(edit) | Action::Edit(edit) | Action::Manage(edit) => edit,
+        Action::Invite(_) | Action::Join(_) => return None,
     };
     if edit.add.len() + edit.remove.len() + edit.roles.len() > NAMES_MAX {
         return Some("a change of a group names at most 1,024 people");
@@ -96,6 +105,12 @@ fn flaw(action: &Action) -> Option<&'static str> {
     // The group could end at once, and a repeated command would create it again.
     let may_end = matches!(action, Action::Create(_)) && !edit.remove.is_empty();
     may_end.then_some("a new group has no member to remove")
+}
+
+fn adds_a_member(edit: &GroupEdit) -> bool {
+    let removed: BTreeSet<&String> = edit.remove.iter().collect();
+    let mut add = edit.add.iter();
+    add.any(|user| is_person(user) && !removed.contains(user))
 }
 
 /// Applies an edit to `after`, and stores and tells all that differs from `before`. `joins`: `by` has joined with a code.

@@ -9,7 +9,7 @@ use roost_proto::v1::Code;
 use super::refusal::{done, refused};
 use super::step::Step;
 use super::timetable::{self, expires_ms, is_external};
-use super::{devices, groups, media, sign_up, wakes};
+use super::{devices, groups, media, sign_up, wakes, webhooks};
 use crate::storage::Error;
 
 /// How many jobs one command does.
@@ -37,6 +37,7 @@ pub(super) fn run(step: &mut Step<'_, '_>, run: &RunJob) -> Result<Outcome, Erro
             Some(job::Job::Wake(wake)) => wakes::give_up(step, id, wake)?,
             Some(job::Job::TendGroup(group)) => groups::tend(step, group)?,
             Some(job::Job::EndFiles(user)) => media::end(step, user)?,
+            Some(job::Job::CallWebhook(service)) => webhooks::go_on(step, service, id, None)?,
             Some(job::Job::SendPin(_)) | None => {}
         }
     }
@@ -67,6 +68,9 @@ pub(super) fn finish(step: &mut Step<'_, '_>, finish: &FinishJob) -> Result<Outc
         Some(job::Job::Wake(wake)) if is_done => wakes::repeat(step, id, wake)?,
         Some(job::Job::Wake(wake)) if due_ms >= expires_ms => wakes::give_up(step, id, wake)?,
         Some(job::Job::Wake(wake)) => wakes::put(step, id, again, wake, next)?,
+        Some(job::Job::CallWebhook(service)) => {
+            webhooks::go_on(step, service, id, (!is_done).then_some((again, next)))?;
+        }
         _ if is_done || due_ms >= expires_ms => {}
         _ => timetable::put(step, again, &next),
     }

@@ -8,8 +8,9 @@ use super::refusal::refused;
 use super::step::Step;
 use super::txn::Txn;
 use super::{
-    account, budget, contacts, copies, devices, expiry, groups, inbound, jobs, lookups, media,
-    outbox, prefetch, published, queue, receipts, renumber, senders, sign_up, sweep, users, wakes,
+    account, app_users, budget, contacts, copies, devices, expiry, groups, inbound, jobs, lookups,
+    media, outbox, prefetch, published, queue, receipts, renumber, senders, services, sign_up,
+    sweep, users, wakes,
 };
 use crate::auth::ClusterSecret;
 use crate::storage::Error;
@@ -118,6 +119,8 @@ fn dispatch(step: &mut Step<'_, '_>, command: &Command) -> Result<Outcome, Error
         Kind::SetPush(set) => wakes::set(step, set),
         Kind::WakeDevices(wake) => wakes::plan(step, wake),
         Kind::ChangeMedia(change) => media::change(step, change),
+        Kind::AddAppUser(add) => app_users::add(step, add),
+        Kind::ChangeService(change) => services::change(step, change),
         Kind::Found(_)
         | Kind::UpdateNode(_)
         | Kind::JoinNode(_)
@@ -160,6 +163,8 @@ fn subject(command: &Kind) -> Option<&str> {
         Kind::ChangeGroup(change) => Some(&change.group),
         Kind::SetPush(set) => Some(&set.user),
         Kind::ChangeMedia(change) => Some(&change.user),
+        Kind::AddAppUser(add) => Some(&add.user),
+        Kind::ChangeService(change) => Some(&change.user),
         _ => None,
     }
 }

@@ -34,6 +34,8 @@ mod schedule;
 mod timetable;
 // Which devices need a wake-up.
 mod asleep;
+// When the webhook of a service is called.
+mod webhooks;
 // Where the texts of waiting messages are.
 mod texts;
 // The entries of a queue, and the senders' shares of it.
@@ -100,6 +102,10 @@ mod users;
 mod wakes;
 // Adds and removes devices.
 mod devices;
+// The users of an app, and their tokens.
+mod app_users;
+// The tokens and the webhook of a service.
+mod services;
 // Requests for PINs, and the registration of a phone number.
 mod sign_up;
 // Does jobs of the timetable.
@@ -124,6 +130,7 @@ pub mod read;
 mod tests;
 
 pub use account::LINK_VALID_MS;
+pub use app_users::{TOKEN_LIFE_MAX_MS, check_expiry};
 pub use asleep::need;
 pub use effects::{Effects, SenderFill, UserFill};
 pub use groups::NAMES_MAX;
@@ -131,7 +138,7 @@ pub use known::KnownRows;
 pub use lookups::suspect_for_ms;
 pub use lost::AHEAD;
 pub use machine::{BatchOutcome, Machine, UserShard};
-pub use published::{DEVICE_NOTES, ITEMS_MAX, TOPIC_DEFAULT, TOPIC_PRIVATE};
+pub use published::{DEVICE_NAMES, DEVICE_NOTES, ITEMS_MAX, TOPIC_DEFAULT, TOPIC_PRIVATE};
 pub(crate) use refusal::{done, refused};
 pub use roster::shown_member;
 pub use senders::DROPPED_SEQ;

@@ -12,7 +12,7 @@ use super::step::Step;
 use super::{erasure, group_ticks, lost};
 use crate::storage::Error;
 use crate::storage::keys::Key;
-use crate::types::UserId;
+use crate::types::{APP_GROUP, UserId};
 
 /// A change takes this time for each member who is told of it, and so much can be taken at once. A group of 1,000 changes 30 times in a
 /// row, and then every two seconds.
@@ -216,10 +216,13 @@ impl Roster {
         number.is_some_and(|number| self.members.remove(&number).is_some())
     }
 
-    /// Without an owner, the oldest administrator becomes one, or else the oldest member. Users who were only asked come last.
+    /// Without an owner, the oldest administrator becomes one, or else the oldest member. Users who were only asked come last. A group
+    /// of the app has no owner: only services change it.
     pub(super) fn find_owner(&mut self) {
         let mut members = self.members.values();
-        if members.any(|member| member.role() == GroupRole::Owner) {
+        if self.name.starts_with(APP_GROUP)
+            || members.any(|member| member.role() == GroupRole::Owner)
+        {
             return;
         }
         let rank = |member: &&mut MemberRow| (member.joining() != Joining::Asked, member.role());

@@ -14,7 +14,10 @@ pub(super) fn add(step: &mut Step<'_, '_>, due_ms: u64, work: job::Job) -> JobId
     let number = step.sums.next_job;
     step.sums.next_job += 1;
     let id = JobId { due_ms, number };
-    step.effects.has_external_job |= matches!(work, job::Job::SendPin(_) | job::Job::Wake(_));
+    step.effects.has_external_job |= matches!(
+        work,
+        job::Job::SendPin(_) | job::Job::Wake(_) | job::Job::CallWebhook(_)
+    );
     let job = Job {
         failures: 0,
         job: Some(work),
@@ -70,8 +73,18 @@ pub fn is_external(
             let mut devices = user.iter().flat_map(|user| &user.devices);
             Ok(devices.any(|device| device.wake_job == Some(id)))
         }
+        Some(job::Job::CallWebhook(service)) => Ok(user(service)?.as_ref().is_some_and(needs_call)),
         _ => Ok(true),
     }
+}
+
+/// Whether entries wait for the webhook of this service.
+pub(super) fn needs_call(user: &User) -> bool {
+    user.webhook.as_ref().is_some_and(|calls| {
+        let mut devices = user.devices.iter();
+        let device = devices.find(|device| device.device == calls.device);
+        device.is_some_and(|device| calls.seq > device.cursor_seq.max(user.done_seq))
+    })
 }
 
 /// When an external job is no longer of use. `None` for internal jobs.
@@ -80,6 +93,7 @@ pub fn expires_ms(job: &Job) -> Option<u64> {
     match &job.job {
         Some(job::Job::SendPin(pin)) => Some(valid_until_ms(pin.requested_ms)),
         Some(job::Job::Wake(wake)) => Some(wake.expires_ms),
+        Some(job::Job::CallWebhook(_)) => Some(u64::MAX),
         _ => None,
     }
 }

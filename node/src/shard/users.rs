@@ -12,6 +12,7 @@ use super::refusal::{done, refused, refused_for};
 use super::step::Step;
 use super::{
     account, asleep, delivered, erasure, memberships, outbox, queue, receipts, schedule, timetable,
+    webhooks,
 };
 use crate::storage::Error;
 use crate::types::UserId;
@@ -77,6 +78,7 @@ pub(super) fn remove(
     if let Some(job) = user.device_check.take() {
         timetable::remove(step, job);
     }
+    webhooks::cancel(step, &mut user);
     user.removed = true;
     user.reads_ahead.clear();
     user.done_seq = user.next_seq - 1;

@@ -12,16 +12,17 @@ use std::time::Duration;
 use futures::{Stream, StreamExt as _};
 use roost_proto::admin::admin_server::Admin;
 use roost_proto::admin::{
-    Account, AddDeviceRequest, AddDeviceResponse, Device, ExportAccountRequest, ExportedRow,
-    ListAccountsRequest, Node, PauseMovesRequest, PauseMovesResponse, Queues, RecoverShardRequest,
-    RecoverShardResponse, RemoveAccountRequest, RemoveAccountResponse, RemoveDeviceRequest,
-    RemoveDeviceResponse, Replica, SetStandingRequest, SetStandingResponse, Shard, StatusRequest,
-    StatusResponse, SuspendAccountRequest, SuspendAccountResponse, UnlockAccountRequest,
-    UnlockAccountResponse,
+    Account, AddDeviceRequest, AddDeviceResponse, ChangeServiceRequest, ChangeServiceResponse,
+    Device, ExportAccountRequest, ExportedRow, ListAccountsRequest, Node, PauseMovesRequest,
+    PauseMovesResponse, Queues, RecoverShardRequest, RecoverShardResponse, RemoveAccountRequest,
+    RemoveAccountResponse, RemoveDeviceRequest, RemoveDeviceResponse, Replica, SetStandingRequest,
+    SetStandingResponse, Shard, StatusRequest, StatusResponse, SuspendAccountRequest,
+    SuspendAccountResponse, UnlockAccountRequest, UnlockAccountResponse,
 };
 use roost_proto::peer::{
     self, ExportUser, ListUsers, UserSummary, request, response, shard_request, shard_response,
 };
+use roost_proto::storage::service_change::Change;
 use roost_proto::storage::{self, Outcome, command, outcome};
 use roost_proto::v1::Code;
 use tokio::sync::mpsc;
@@ -37,6 +38,7 @@ use crate::gate::Gate;
 use crate::listener::Connection;
 use crate::peer::Lane;
 use crate::router::{Router, refusal};
+use crate::services::check_url;
 use crate::types::{NodeId, ShardId, UserId, check_device_name};
 
 /// Time limit for a shard to answer an operator's request. The client waits a little longer, so that it hears the reason.
@@ -183,6 +185,28 @@ impl Admin for AdminService {
         self.change(&user, command::Command::SetLock(command))
             .await?;
         Ok(Response::new(UnlockAccountResponse {}))
+    }
+
+    async fn change_service(
+        &self,
+        request: Request<ChangeServiceRequest>,
+    ) -> Result<Response<ChangeServiceResponse>, Status> {
+        let request = self.check(request)?;
+        let user = parse_user(&request.user)?;
+        let sessions = self.gate.sessions().map_err(|error| status_of(&error))?;
+        if let Some(change) = request.change {
+            match &change.change {
+                Some(Change::Grant(token)) => check_device_name(&token.name).map_err(invalid)?,
+                Some(Change::Webhook(webhook)) if !webhook.url.is_empty() => {
+                    check_url(&self.gate.context.config.app, &webhook.url).map_err(invalid)?;
+                }
+                _ => {}
+            }
+            let changed = sessions.accounts.change_service(&user, change).await;
+            changed.map_err(|error| status_of(&error))?;
+        }
+        let service = sessions.accounts.service(&user).await;
+        Ok(Response::new(service.map_err(|error| status_of(&error))?))
     }
 
     type ExportAccountStream = Pin<Box<dyn Stream<Item = Result<ExportedRow, Status>> + Send>>;

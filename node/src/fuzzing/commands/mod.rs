@@ -31,7 +31,14 @@ use crate::types::{ReplicaId, ShardId};
 use meta::plan;
 
 /// All people and groups in the commands.
-pub const USERS: [&str; 6] = ["alice", "bob", PHONE, "carol", "group.a", "group.b"];
+pub const USERS: [&str; 6] = [
+    "alice",
+    "bob",
+    PHONE,
+    "user.carol",
+    "group.a",
+    "group.app.b",
+];
 
 const PHONE: &str = "+4915100000001";
 const PEOPLE: usize = 4;
@@ -436,6 +443,8 @@ impl Author<'_> {
                 devices: vec![self.device_name(), self.device_name()],
             }),
             Kind::ChangeMedia(_) => Kind::ChangeMedia(self.change_media()),
+            Kind::AddAppUser(_) => Kind::AddAppUser(self.add_app_user()),
+            Kind::ChangeService(_) => Kind::ChangeService(self.change_service()),
             Kind::Found(_) => Kind::Found(Found { plan: Some(plan()) }),
             Kind::UpdateNode(_) => Kind::UpdateNode(UpdateNode {
                 node: Some(self.node()),

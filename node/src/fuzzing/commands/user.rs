@@ -272,6 +272,7 @@ impl Author<'_> {
                 0 | 1 => change_group::Action::Create(self.group_edit()),
                 2 => change_group::Action::Invite(self.hash()),
                 3 => change_group::Action::Join(self.hash()),
+                4..=7 => change_group::Action::Manage(self.group_edit()),
                 _ => change_group::Action::Edit(self.group_edit()),
             }),
         }
@@ -293,6 +294,41 @@ impl Author<'_> {
             picture: self.rarely().then(|| GroupPicture {
                 picture: self.body(),
                 picture_type: self.name(),
+            }),
+        }
+    }
+
+    pub(super) fn add_app_user(&mut self) -> AddAppUser {
+        AddAppUser {
+            user: self.person(),
+            name: self.name(),
+            device: self.flag().then(|| TokenDevice {
+                name: self.name(),
+                key_hash: self.hash(),
+                token_hash: self.hash(),
+                expires_ms: self.now_ms + self.below(4) * HOUR_MS / 12,
+            }),
+        }
+    }
+
+    pub(super) fn change_service(&mut self) -> ChangeService {
+        let change = match self.byte() % 3 {
+            0 => service_change::Change::Grant(ServiceToken {
+                name: self.name(),
+                hash: self.hash(),
+                rights: vec![i32::from(self.byte() % 5)],
+            }),
+            1 => service_change::Change::Revoke(self.name()),
+            _ => service_change::Change::Webhook(Webhook {
+                url: self.name(),
+                salt: self.below(2),
+            }),
+        };
+        ChangeService {
+            user: self.person(),
+            key_hash: vec![9; 32].into(),
+            change: Some(ServiceChange {
+                change: Some(change),
             }),
         }
     }

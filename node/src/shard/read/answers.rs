@@ -36,10 +36,12 @@ pub(crate) fn account(reader: &Reader<'_>, user: &str) -> Result<AccountState, E
     let Some(row) = row.filter(|row| !row.removed && !row.is_group) else {
         return Ok(AccountState::default());
     };
+    let account = reader.account(user.as_str())?;
     Ok(AccountState {
         exists: true,
+        service: account.service,
         devices: row.devices,
-        has_registration_lock: !reader.account(user.as_str())?.lock_hash.is_empty(),
+        has_registration_lock: !account.lock_hash.is_empty(),
         blocked: reader.blocked(user.as_str())?,
         suspended: row.suspended,
     })

@@ -1,6 +1,7 @@
 //! Tests of single behaviours, by subject. `properties` tests random sequences against `model`.
 #![allow(clippy::unwrap_used)]
 
+mod app;
 mod contacts;
 mod copies;
 mod counted;

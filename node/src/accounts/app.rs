@@ -1,0 +1,172 @@
+//! The users of an app: they log in with tokens that the app's backend signs, and its services make and suspend them.
+
+use std::time::Duration;
+
+use roost_client::clean_name;
+use roost_proto::accounts::{TokenLoginRequest, TokenLoginResponse};
+use roost_proto::storage::{AddAppUser, Suspend, TokenDevice, command};
+use roost_proto::v1::{Code, Error};
+
+use super::contacts::NAME_BYTES_MAX;
+use super::{Accounts, Identity, invalid};
+use crate::app_ids;
+use crate::auth::DeviceKey;
+use crate::auth::jwt::{self, Claims};
+use crate::router::refusal;
+use crate::shard::{TOKEN_LIFE_MAX_MS, check_expiry};
+use crate::types::{UserId, check_device_name};
+
+/// How long a key that the app has withdrawn is still accepted.
+const KEYS_AGE_MAX: Duration = Duration::from_secs(60);
+
+/// How long before the beginning of its life a token is accepted, because the backend's clock may be ahead.
+const EARLY_MS: u64 = 60 * 1000;
+
+impl Accounts {
+    /// Adds a device for the user that a token names, and creates the account at its first login.
+    ///
+    /// # Errors
+    /// `NO_SIGN_UP` without `app.keys`; `UNAUTHENTICATED` for a token that is expired, foreign or unsigned; `FORBIDDEN` for one that has
+    /// added another device; `INVALID`, `SUSPENDED`, `ALREADY_EXISTS` for the device's name, `TOO_MANY_REQUESTS`, `UNAVAILABLE`.
+    pub async fn token_login(
+        &self,
+        request: TokenLoginRequest,
+    ) -> Result<TokenLoginResponse, Error> {
+        check_device_name(&request.device_name).map_err(invalid)?;
+        let key = DeviceKey::parse(&request.key).map_err(invalid)?;
+        let claims = self.claims(&request.token).await?;
+        check_times(&claims, (self.router.context.wall)())?;
+        let user = app_ids::user(&claims.subject).map_err(invalid)?;
+        self.count_change(&self.without_device(user.clone()))
+            .await?;
+        let command = command::Command::AddAppUser(AddAppUser {
+            user: user.to_string(),
+            name: shown_name(&claims.name),
+            device: Some(TokenDevice {
+                name: request.device_name,
+                key_hash: key.hash().as_bytes().to_vec().into(),
+                token_hash: claims.hash.as_bytes().to_vec().into(),
+                expires_ms: claims.expires_ms,
+            }),
+        });
+        let added = self.add(&user, command).await?;
+        Ok(TokenLoginResponse {
+            user: user.to_string(),
+            device: added.device,
+            incarnation: added.incarnation,
+        })
+    }
+
+    /// Creates the account of one of the app's users, so that messages wait there for the first login. An empty `name`, and no word about
+    /// a suspension, leave these as they are.
+    ///
+    /// # Errors
+    /// Refusals of the shard.
+    pub async fn put_app_user(
+        &self,
+        user: &UserId,
+        name: &str,
+        suspended: Option<bool>,
+    ) -> Result<(), Error> {
+        let add = command::Command::AddAppUser(AddAppUser {
+            user: user.to_string(),
+            name: shown_name(name),
+            device: None,
+        });
+        self.change(user, add).await?;
+        let Some(suspended) = suspended else {
+            return Ok(());
+        };
+        let suspend = command::Command::Suspend(Suspend {
+            user: user.to_string(),
+            suspended,
+        });
+        self.change(user, suspend).await
+    }
+
+    /// A user for whom the cluster itself acts.
+    pub(super) fn without_device(&self, user: UserId) -> Identity {
+        Identity {
+            shard: self.router.shard_of(&user),
+            user,
+            device: 0,
+            has_password: false,
+        }
+    }
+
+    async fn claims(&self, token: &str) -> Result<Claims, Error> {
+        let app = &self.router.context.config.app;
+        if app.keys.is_empty() {
+            let why = "this server has no login by token; its administrator sets app.keys";
+            return Err(refusal::last(Code::NoSignUp, why));
+        }
+        let check = async |age_max| {
+            let reading = self.app_keys.read(age_max).await;
+            let claims = reading.keys.check(token, &app.audience, &app.issuer);
+            (claims, reading.has_failed)
+        };
+        let checked = match check(KEYS_AGE_MAX).await {
+            // The app may have a new key.
+            (Err(jwt::Error::Signature), _) => check(Duration::ZERO).await,
+            checked => checked,
+        };
+        match checked {
+            (Err(jwt::Error::Signature), true) => {
+                let why = "this node cannot read the keys of the app; its log says why";
+                Err(refusal::retryable(Code::Unavailable, why, 0))
+            }
+            (claims, _) => claims.map_err(|error| unauthenticated(&error.to_string())),
+        }
+    }
+}
+
+/// The shard checks the end of the token's life again, by its own time.
+fn check_times(claims: &Claims, now_ms: u64) -> Result<(), Error> {
+    check_expiry(claims.expires_ms, now_ms)?;
+    let issued_ms = claims.issued_ms.unwrap_or(claims.expires_ms);
+    if claims.expires_ms.saturating_sub(issued_ms) > TOKEN_LIFE_MAX_MS {
+        return Err(unauthenticated("the token lives for more than 10 minutes"));
+    }
+    if claims.begins_ms > now_ms + EARLY_MS {
+        return Err(unauthenticated("the token is not valid yet"));
+    }
+    Ok(())
+}
+
+/// A name of the app as profiles can have it. A name that is too long is cut, because it must not keep its user out.
+fn shown_name(name: &str) -> String {
+    let mut name = clean_name(name).replace(char::is_control, " ");
+    name.truncate(name.floor_char_boundary(NAME_BYTES_MAX));
+    name
+}
+
+fn unauthenticated(why: &str) -> Error {
+    refusal::last(Code::Unauthenticated, why)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::auth::Hash;
+
+    #[test]
+    fn a_token_lives_for_ten_minutes_at_most() {
+        let is_valid = |issued: Option<u64>, begins: u64, expires: u64| {
+            let claims = Claims {
+                subject: "42".to_owned(),
+                name: String::new(),
+                issued_ms: issued.map(|seconds| seconds * 1000),
+                begins_ms: begins * 1000,
+                expires_ms: expires * 1000,
+                hash: Hash::of(b""),
+            };
+            check_times(&claims, 10_000 * 1000).is_ok()
+        };
+        assert!(is_valid(Some(9_500), 9_500, 10_100));
+        assert!(is_valid(Some(10_030), 10_030, 10_630), "a clock is ahead");
+        assert!(!is_valid(Some(9_400), 0, 10_000), "it has expired");
+        assert!(!is_valid(Some(7_000), 0, 10_100), "the end of a long life");
+        assert!(!is_valid(None, 0, 11_000));
+        assert!(!is_valid(None, 10_100, 10_200));
+    }
+}

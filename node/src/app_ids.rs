@@ -1,0 +1,135 @@
+//! The ids that an app has for its own users and groups, as ids of Roost.
+//!
+//! An id gets a prefix, so it is never that of a phone number or a service, and a reversible encoding into the alphabet of
+//! [`UserId`]. Small letters, digits, `.` and `-` stay. A capital letter becomes `_` and the small letter. Any other byte of ASCII
+//! becomes `_` and two hexadecimal digits, and any other byte of UTF-8 `__` and two digits.
+
+use std::fmt::Write as _;
+
+use crate::types::{APP_GROUP, APP_USER, UserId};
+
+/// How programs write the ids of the app, and how Roost does.
+const PREFIXES: [(&str, &str); 2] = [("user:", APP_USER), ("group:", APP_GROUP)];
+
+/// An id of the app that Roost cannot use.
+#[derive(Debug, thiserror::Error, PartialEq, Eq)]
+#[error(
+    "an id of the app has 1 to 59 characters, that of a group 54; a capital letter counts twice, and other signs than . and - at least \
+     three times. An address is user:ID, group:ID, a phone number or the name of a service"
+)]
+pub struct Unfit;
+
+/// The account of the app's user with this id.
+///
+/// # Errors
+/// If the id is empty or too long.
+pub fn user(id: &str) -> Result<UserId, Unfit> {
+    encode(APP_USER, id)
+}
+
+/// The app's group with this id.
+///
+/// # Errors
+/// As [`user`].
+pub fn group(id: &str) -> Result<UserId, Unfit> {
+    encode(APP_GROUP, id)
+}
+
+/// Reads an address as programs write it: `user:ID` or `group:ID` with an id of the app, or any id of Roost.
+///
+/// # Errors
+/// If it is none of these.
+pub fn parse(address: &str) -> Result<UserId, Unfit> {
+    let mut prefixes = PREFIXES.iter();
+    match prefixes.find_map(|(theirs, ours)| Some((ours, address.strip_prefix(theirs)?))) {
+        Some((prefix, id)) => encode(prefix, id),
+        None => UserId::parse(address).map_err(|_| Unfit),
+    }
+}
+
+/// An id of Roost as programs write it. [`parse`] gives the same id back.
+#[must_use]
+pub fn address(user: &str) -> String {
+    let of_app = |(theirs, ours): &(&str, &str)| {
+        let id = decode(user.strip_prefix(ours)?)?;
+        // An administrator can make an account whose name only looks encoded.
+        (encode(ours, &id).ok()?.as_str() == user).then(|| format!("{theirs}{id}"))
+    };
+    let found = PREFIXES.iter().find_map(of_app);
+    found.unwrap_or_else(|| user.to_owned())
+}
+
+fn encode(prefix: &str, id: &str) -> Result<UserId, Unfit> {
+    let mut text = prefix.to_owned();
+    for byte in id.bytes() {
+        let letter = char::from(byte.to_ascii_lowercase());
+        let written = match byte {
+            b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-' => write!(text, "{letter}"),
+            b'A'..=b'Z' => write!(text, "_{letter}"),
+            ..0x80 => write!(text, "_{byte:02x}"),
+            0x80.. => write!(text, "__{byte:02x}"),
+        };
+        written.expect("a string takes any text");
+    }
+    let user = UserId::parse(&text).ok().filter(|_| !id.is_empty());
+    user.ok_or(Unfit)
+}
+
+fn decode(text: &str) -> Option<String> {
+    let hex = |digits| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok();
+    let (mut id, mut rest) = (Vec::new(), text.as_bytes());
+    while let Some(first) = rest.first() {
+        let (byte, length) = match rest {
+            [b'_', b'_', ..] => (hex(rest.get(2..4)?)?, 4),
+            [b'_', letter @ b'a'..=b'z', ..] => (letter.to_ascii_uppercase(), 2),
+            [b'_', ..] => (hex(rest.get(1..3)?)?, 3),
+            _ => (*first, 1),
+        };
+        id.push(byte);
+        rest = &rest[length..];
+    }
+    String::from_utf8(id).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn usual_ids_fit_and_stay_readable() {
+        let uuid = "3f2b8c1e-9d4a-4e57-b6c0-7a1d5e9f0c23";
+        for (written, wanted) in [
+            ("user:42", "user.42"),
+            ("user:Ann@example.com", "user._ann_40example.com"),
+            ("user:jos\u{e9}_", "user.jos__c3__a9_5f"),
+            ("user:+4915100000001", "user._2b4915100000001"),
+            (&format!("group:{uuid}"), &format!("group.app.{uuid}")),
+            ("+4915100000001", "+4915100000001"),
+            ("billing", "billing"),
+        ] {
+            assert_eq!(parse(written).as_ref().map(UserId::as_str), Ok(wanted));
+            assert_eq!(address(wanted), written);
+        }
+        assert!(user(&"Q".repeat(29)).is_ok() && user(&"q".repeat(59)).is_ok());
+        for unfit in ["", &"Q".repeat(30), &"q".repeat(60)] {
+            assert_eq!(user(unfit), Err(Unfit));
+        }
+    }
+
+    proptest! {
+        /// Goal: two ids of the app never share an account, and none has that of a phone number, a service or a group.
+        #[test]
+        fn an_id_can_be_read_from_its_account(id in "[a-cA-C0-9_.:+@\\x00\u{e9}]{1,14}") {
+            let account = user(&id)?.to_string();
+            prop_assert_eq!(address(&account), format!("user:{id}"));
+            prop_assert!(!UserId::is_service(&account) && !UserId::is_group(&account));
+        }
+
+        #[test]
+        fn every_account_has_an_address(name in "(user\\.|group\\.app\\.)[a-f0-9_]{0,8}") {
+            prop_assert_eq!(parse(&address(&name))?.to_string(), name);
+        }
+    }
+}

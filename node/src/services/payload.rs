@@ -1,0 +1,209 @@
+//! What a webhook gets and what it answers, as JSON. `proto/openapi.json` describes both.
+
+use std::collections::{BTreeMap, HashMap};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use roost_client::{file_of, text_of};
+use roost_proto::v1::{Cursor, Entries, Envelope, Kind, ReadMark, Relation};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::app_ids;
+use crate::types::UserId;
+
+/// Replies in one answer of a webhook. Further ones are counted as refused.
+const REPLIES_MAX: usize = 500;
+
+/// The entries of one call.
+pub(super) struct Batch(pub(super) Entries);
+
+/// A text that a program sends in the chat of a message.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Reply {
+    pub(super) to: UserId,
+    /// Follows from the message, so that a repeated call creates no second reply.
+    pub(super) id: String,
+    pub(super) text: String,
+}
+
+#[derive(Deserialize)]
+struct Written {
+    message: String,
+    text: String,
+}
+
+impl Batch {
+    /// The messages for the program. Notices and copies are none, and neither are texts that were withdrawn while they waited.
+    pub(super) fn messages(&self) -> Vec<Value> {
+        let messages = self.received().filter(|(_, it)| !it.is_withdrawn);
+        let messages = messages.filter_map(|(seq, it)| message(self.id(seq), it));
+        messages.collect()
+    }
+
+    /// The replies in a program's answer, and how many of them are malformed. An answer that is no JSON has none.
+    pub(super) fn replies(&self, answer: &[u8]) -> (Vec<Reply>, usize) {
+        let answer: Value = serde_json::from_slice(answer).unwrap_or_default();
+        let written = match &answer["replies"] {
+            Value::Array(written) => written,
+            Value::Null => return (Vec::new(), 0),
+            _ => return (Vec::new(), 1),
+        };
+        let chats = self
+            .received()
+            .map(|(seq, it)| (self.id(seq), (chat(it), 0)));
+        let mut chats: HashMap<String, (&str, usize)> = chats.collect();
+        let replies = written.iter().take(REPLIES_MAX).filter_map(|reply| {
+            let Written { message, text } = Written::deserialize(reply).ok()?;
+            let (chat, count) = chats.get_mut(&message)?;
+            *count += 1;
+            Some(Reply {
+                to: UserId::parse(chat).ok()?,
+                id: format!("reply.{message}.{count}"),
+                text,
+            })
+        });
+        let replies: Vec<Reply> = replies.collect();
+        let malformed = written.len() - replies.len();
+        (replies, malformed)
+    }
+
+    /// The cursor behind all entries.
+    pub(super) fn end(&self) -> Cursor {
+        let entries = self.0.entries.iter().map(|entry| entry.seq);
+        let skipped = self.0.skipped.iter().map(|range| range.last);
+        self.cursor(entries.chain(skipped).max().unwrap_or(0))
+    }
+
+    /// A mark for the last message of each chat.
+    pub(super) fn read_marks(&self) -> Vec<ReadMark> {
+        let last: BTreeMap<_, _> = self.received().map(|it| (chat(it.1), it)).collect();
+        let marks = last.into_iter().map(|(chat, (seq, envelope))| ReadMark {
+            from: chat.to_owned(),
+            up_to: Some(self.cursor(seq)),
+            place: envelope.place,
+        });
+        marks.collect()
+    }
+
+    fn received(&self) -> impl Iterator<Item = (u64, &Envelope)> {
+        let entries = self.0.entries.iter();
+        let entries = entries.filter_map(|entry| Some((entry.seq, entry.envelope.as_ref()?)));
+        entries.filter(|(_, it)| it.kind() != Kind::Notice && it.to.is_empty())
+    }
+
+    /// The place in the queue is the id, because no two messages ever have the same.
+    fn id(&self, seq: u64) -> String {
+        format!("{}-{seq}", self.0.incarnation)
+    }
+
+    fn cursor(&self, seq: u64) -> Cursor {
+        let incarnation = self.0.incarnation;
+        Cursor { incarnation, seq }
+    }
+}
+
+fn chat(envelope: &Envelope) -> &str {
+    if envelope.group.is_empty() {
+        &envelope.from
+    } else {
+        &envelope.group
+    }
+}
+
+/// `None` for a message that says nothing, such as a mark of an XMPP app.
+fn message(id: String, envelope: &Envelope) -> Option<Value> {
+    let mut message = json!({
+        "id": id,
+        "from": app_ids::address(&envelope.from),
+        "chat": app_ids::address(chat(envelope)),
+        "sent_at_ms": envelope.sent_at_ms,
+    });
+    let file = file_of(envelope);
+    let text = file.as_ref().map(|file| file.text.as_str().into());
+    let text = text.or_else(|| text_of(envelope));
+    let kind = match (envelope.about.as_ref().map(|about| about.relation()), &text) {
+        (Some(Relation::Reaction), _) => "reaction",
+        (Some(Relation::Edit), _) => "edit",
+        (Some(Relation::Deletion), _) => "deletion",
+        _ if file.is_some() => "file",
+        (_, Some(text)) if text.is_empty() => return None,
+        (_, Some(_)) => "text",
+        (_, None) => "data",
+    };
+    message["kind"] = kind.into();
+    message["text"] = text.as_deref().unwrap_or_default().into();
+    if kind == "data" {
+        message["data"] = STANDARD.encode(&envelope.body).into();
+    }
+    if let Some(file) = &file {
+        message["file"] = json!({"name": file.name, "type": file.r#type, "size": file.size});
+    }
+    Some(message)
+}
+
+#[cfg(test)]
+mod tests {
+    use roost_proto::v1::{Entry, Range};
+
+    use super::*;
+
+    /// A text of a user, a notice, a text in a group, and an expired message.
+    fn batch() -> Batch {
+        let entry = |seq, kind: Kind, from: &str, group: &str| Entry {
+            seq,
+            envelope: Some(Envelope {
+                from: from.to_owned(),
+                group: group.to_owned(),
+                kind: kind.into(),
+                body: "Hello".into(),
+                ..Envelope::default()
+            }),
+        };
+        Batch(Entries {
+            incarnation: 1,
+            entries: vec![
+                entry(7, Kind::Text, "user._ann", ""),
+                entry(8, Kind::Notice, "", "group.app.team"),
+                entry(9, Kind::Text, "+4915100000001", "group.app.team"),
+            ],
+            skipped: vec![Range {
+                first: 10,
+                last: 10,
+            }],
+            own: Vec::new(),
+        })
+    }
+
+    #[test]
+    fn a_program_gets_messages_with_the_ids_of_its_app() {
+        let message = |id, from, chat| json!({"id": id, "from": from, "chat": chat, "sent_at_ms": 0, "kind": "text", "text": "Hello"});
+        let wanted = [
+            message("1-7", "user:Ann", "user:Ann"),
+            message("1-9", "+4915100000001", "group:team"),
+        ];
+        assert_eq!(batch().messages(), wanted);
+        assert_eq!(batch().end().seq, 10);
+    }
+
+    #[test]
+    fn a_reply_goes_to_the_chat_of_its_message_under_an_id_that_repeats() {
+        let written =
+            ["1-9", "1-8", "1-7", "1-9", "2-7"].map(|id| json!({"message": id, "text": "Hi"}));
+        let (replies, malformed) =
+            batch().replies(json!({"replies": written}).to_string().as_bytes());
+        let replies: Vec<_> = replies
+            .iter()
+            .map(|it| (it.to.as_str(), &it.id[..]))
+            .collect();
+        let wanted = [
+            ("group.app.team", "reply.1-9.1"),
+            ("user._ann", "reply.1-7.1"),
+            ("group.app.team", "reply.1-9.2"),
+        ];
+        assert_eq!((replies, malformed), (wanted.to_vec(), 2));
+        for answer in ["", "OK", "[]", "{}"] {
+            assert_eq!(batch().replies(answer.as_bytes()), (Vec::new(), 0));
+        }
+    }
+}
