@@ -1,9 +1,9 @@
 /**
  * The store of a program: all rows in memory, and a log file with one record for each transaction.
  *
- * A record is its length, its CRC-32 and the changes. It is synced before the transaction ends. A record that a crash has cut off is
- * removed at the next start; one that is damaged in the middle of the file is an error. Files of messages are in memory, too: a
- * program that is done with one calls `Roost.remove` for its message.
+ * A record is the length and CRC-32 of its changes, the CRC-32 of these two, and the changes. It is synced before the transaction
+ * ends. A record that a crash has cut off is removed at the next start; one that is damaged in the middle of the file is an error.
+ * Files of messages are in memory, too: a program that is done with one calls `Roost.remove` for its message.
  */
 
 import { open, readFile, rename, rm } from 'node:fs/promises'
@@ -13,7 +13,7 @@ import { crc32 } from 'node:zlib'
 import { type FileContent, KEYS, type Key, type Range, type Store, type Table, type Tables, type Writer } from './core/store.js'
 
 const TABLES = Object.keys(KEYS) as Table[]
-const HEAD_BYTES = 8
+const HEAD_BYTES = 12
 /** The file is written anew at the start if it has this many times more changes than rows. */
 const CHANGES_PER_ROW_MAX = 4
 
@@ -225,6 +225,7 @@ function record(changes: Change[]): Uint8Array {
   const head = Buffer.alloc(HEAD_BYTES)
   head.writeUInt32LE(body.length, 0)
   head.writeUInt32LE(crc32(body), 4)
+  head.writeUInt32LE(crc32(head.subarray(0, 8)), 8)
   return Buffer.concat([head, body])
 }
 
@@ -237,10 +238,14 @@ async function load(path: string): Promise<{ changes: Change[]; end: number }> {
   const changes: Change[] = []
   let at = 0
   while (at + HEAD_BYTES <= bytes.length) {
+    // A damaged length must not look like the end of the file. After a loss of power, a file may end with zeros.
+    if (crc32(bytes.subarray(at, at + 8)) !== bytes.readUInt32LE(at + 8)) {
+      if (bytes.subarray(at + HEAD_BYTES).every((byte) => byte === 0)) break
+      throw new Error(`${path} is damaged at byte ${at}`)
+    }
     const end = at + HEAD_BYTES + bytes.readUInt32LE(at)
     const body = bytes.subarray(at + HEAD_BYTES, end)
-    // After a loss of power, a file may end with zeros.
-    if (end > bytes.length || (body.length === 0 && bytes.subarray(at).every((byte) => byte === 0))) break
+    if (end > bytes.length) break
     if (crc32(body) !== bytes.readUInt32LE(at + 4)) {
       if (end === bytes.length) break
       throw new Error(`${path} is damaged at byte ${at}`)

@@ -96,7 +96,8 @@ test('log file: a record that a crash has cut off is removed, and damage is an e
   const zeroed = await openLog(path)
   assert.deepEqual(await orders(zeroed, {}), ['a1', 'a2', 'a3'])
   zeroed.close()
-  whole[20] = (whole[20] ?? 0) ^ 1
-  await writeFile(path, whole)
-  await assert.rejects(openLog(path), /damaged at byte 0/)
+  for (const damaged of [2, 20]) {
+    await writeFile(path, whole.map((byte, at) => (at === damaged ? byte ^ 1 : byte)))
+    await assert.rejects(openLog(path), /damaged at byte 0/)
+  }
 })
