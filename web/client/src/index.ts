@@ -15,10 +15,10 @@ export type { ConnectionState } from './owner.js'
 export { faceOf, type Picture, pictureOf } from './picture.js'
 
 /** Opens this browser's device, in a page or a service worker. All its tabs are one device, and one of them is connected. */
-export async function open(options: Partial<Options> & { name?: string } = {}): Promise<Roost> {
+export async function open(options: Partial<Options> & { name?: string; home?: string } = {}): Promise<Roost> {
   const name = options.name ?? 'roost'
   const store = options.store ?? (await openIndexedDb(name))
-  const nodes = options.nodes ?? (await findNodes(store))
+  const nodes = options.nodes ?? (await findNodes(store, options.home ?? location.origin))
   const isBackground = typeof document === 'undefined'
   const roost = await Roost.open({ owner: (hear) => browserOwner(name, hear), isBackground, ...options, nodes, store })
   addEventListener('online', () => roost.check())
@@ -26,14 +26,19 @@ export async function open(options: Partial<Options> & { name?: string } = {}): 
   return roost
 }
 
-/** The node of this page, and the others. If the node does not answer, those that it has named last. */
-async function findNodes(store: Store): Promise<string[]> {
+/** The node `home`, which is that of this page by default, and the others. If the node does not answer, those that it has named last. */
+async function findNodes(store: Store, home: string): Promise<string[]> {
   const known = (await store.read((rows) => value(rows, 'nodes'))) ?? []
-  const named = await fetch('/chat.json', { signal: AbortSignal.timeout(ANSWER_WITHIN_MS) })
+  const asking = fetch(`${home}/chat.json`, { signal: AbortSignal.timeout(ANSWER_WITHIN_MS) })
     .then((answer) => answer.json() as Promise<{ nodes: string[] }>)
     .catch(() => undefined)
-  if (named) await store.write(async (rows) => keep(rows, 'nodes', named.nodes))
-  return [...new Set([location.origin, ...(named?.nodes ?? known)])]
+  // A full store must not keep the page from opening.
+  asking.then((named) => named && store.write(async (rows) => keep(rows, 'nodes', named.nodes))).catch(console.warn)
+  const late = new Promise<undefined>((resolve) => known.length > 0 && setTimeout(resolve, KNOWN_AFTER_MS))
+  const named = await Promise.race([asking, late])
+  return [...new Set([home, ...(named?.nodes ?? known)])]
 }
 
 const ANSWER_WITHIN_MS = 2_000
+/** On a slow network, the page opens with the nodes that it knows. */
+const KNOWN_AFTER_MS = 200

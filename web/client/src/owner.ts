@@ -64,13 +64,24 @@ export function browserOwner(name: string, hear: (told: Told) => void): Owner {
   /** Set while this page has the lock. */
   let held: AbortController | undefined
   let answered: (() => void) | undefined
+  /**
+   * Set while Chromium has frozen this page. It still hears the channel, but cannot finish any work. So it does not answer, and begins
+   * nothing that other pages would wait for.
+   */
+  let postponed: Told[] | undefined
   const tell = (told: Told): void => {
     if (!closed.signal.aborted) channel.postMessage(told)
   }
   channel.onmessage = ({ data }: MessageEvent<Told>) => {
+    if (postponed) return void (data.is !== 'who' && postponed.push(data))
     if (data.is === 'who' && held && !isWorker) tell({ is: 'me' })
     else if (data.is === 'me') answered?.()
     else hear(data)
+  }
+  const resume = (): void => {
+    const heard = postponed ?? []
+    postponed = undefined
+    heard.forEach(hear)
   }
   const doesAnswer = (): Promise<boolean> =>
     new Promise((resolve) => {
@@ -102,6 +113,8 @@ export function browserOwner(name: string, hear: (told: Told) => void): Owner {
       void check()
       if (isWorker) return
       document.addEventListener('visibilitychange', () => void check(), { signal: closed.signal })
+      document.addEventListener('freeze', () => (postponed = []), { signal: closed.signal })
+      document.addEventListener('resume', resume, { signal: closed.signal })
       const timer = setInterval(() => void check(), ASK_EVERY_MS)
       closed.signal.addEventListener('abort', () => clearInterval(timer))
     },
