@@ -1,11 +1,15 @@
 // Builds the client library and the chat: `node build.mjs OUTPUT-DIRECTORY`. Nodes serve both, so that pages and programs get the
-// library that fits the cluster: `client.js` for pages, and `roost-client.tgz` for npm.
+// library that fits the cluster: `client.js` and `roost-chat.js` for pages, and `roost-client.tgz` for npm.
 import { execFileSync } from 'node:child_process'
 import { createHash } from 'node:crypto'
 import { cpSync, mkdirSync, readdirSync, readFileSync, renameSync, rmSync, writeFileSync } from 'node:fs'
 import { join, resolve } from 'node:path'
 import { gzipSync } from 'node:zlib'
 import { build } from 'esbuild'
+import { buildElement } from './build_element.mjs'
+
+/** The most that the first visit loads: the page, the service worker, and all files that it keeps. */
+const FIRST_LOAD_BYTES_MAX = 200_000
 
 const [, , out = 'node_modules/.chat'] = process.argv
 const programs = join(import.meta.dirname, 'node_modules/.bin')
@@ -17,31 +21,34 @@ for (const project of ['client/src/core', 'client', 'chat']) run('tsc', ['-p', p
 
 rmSync(out, { recursive: true, force: true })
 mkdirSync(out, { recursive: true })
-const module = { bundle: true, minify: true, format: 'esm', target: 'es2022', conditions: ['source'], logLevel: 'warning' }
+const define = { 'process.env.NODE_ENV': '"production"', IS_ELEMENT: 'false' }
+const module = { bundle: true, minify: true, format: 'esm', target: 'es2022', conditions: ['source'], logLevel: 'warning', define }
 await build({
   entryPoints: { main: 'chat/src/main.tsx' },
   outdir: out,
   ...module,
   splitting: true,
-  define: { 'process.env.NODE_ENV': '"production"' },
 })
 await build({ entryPoints: { main: 'chat/src/style/main.css' }, outdir: out, bundle: true, minify: true, logLevel: 'warning' })
 for (const file of ['index.html', 'dusk.svg', 'icon.svg', 'manifest.webmanifest']) cpSync(`chat/${file}`, join(out, file))
-const files = ['/', ...readdirSync(out).map((file) => `/${file}`)]
-const hash = createHash('sha256')
-for (const file of readdirSync(out)) hash.update(readFileSync(join(out, file)))
+const kept = readdirSync(out)
+const digest = (bytes) => createHash('sha256').update(bytes).digest('base64')
+const files = Object.fromEntries(kept.map((file) => [`/${file.replace('index.html', '')}`, `sha256-${digest(readFileSync(join(out, file)))}`]))
 await build({
   entryPoints: { worker: 'chat/src/worker.ts' },
   outdir: out,
   bundle: true,
   minify: true,
-  define: { BUILD: JSON.stringify({ id: hash.digest('hex').slice(0, 16), files }) },
+  define: { BUILD: JSON.stringify({ id: digest(JSON.stringify(files)), files }) },
   logLevel: 'warning',
 })
 await build({ entryPoints: { client: 'client/src/index.ts' }, outdir: out, ...module })
 await build({ entryPoints: { push: 'chat/src/push.ts' }, outdir: out, ...module, format: 'iife' })
 rmSync('client/dist', { recursive: true, force: true })
 run('tsc', ['-p', 'tsconfig.dist.json'], 'client')
+await buildElement(join(out, 'roost-chat.js'))
+cpSync(join(out, 'roost-chat.js'), 'client/dist/roost-chat.js')
+writeFileSync('client/dist/roost-chat.d.ts', 'export {}\n')
 const packed = execFileSync('npm', ['pack', '--json', '--ignore-scripts', '--pack-destination', resolve(out)], { cwd: 'client', env })
 renameSync(join(out, JSON.parse(packed)[0].filename), join(out, 'roost-client.tgz'))
 
@@ -49,6 +56,7 @@ let bytes = 0
 for (const file of readdirSync(out).filter((file) => !file.endsWith('.tgz'))) {
   const compressed = gzipSync(readFileSync(join(out, file)), { level: 9 })
   writeFileSync(join(out, `${file}.gz`), compressed)
-  if (files.includes(`/${file}`)) bytes += compressed.length
+  if (kept.includes(file) || file === 'worker.js') bytes += compressed.length
 }
 console.log(`${out}: ${Math.round(bytes / 1000)} KB compressed for the chat`)
+if (bytes > FIRST_LOAD_BYTES_MAX) throw new Error(`the first load may have at most ${FIRST_LOAD_BYTES_MAX / 1000} KB`)

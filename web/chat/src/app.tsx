@@ -1,18 +1,20 @@
 /** The app: the first minutes of a new device, or its chats. */
 
-import { type ReactNode, useSyncExternalStore } from 'react'
+import { type ReactNode, useEffect, useState, useSyncExternalStore } from 'react'
 import { Chats } from './chats/chats'
 import { Brand } from './parts/icon'
-import { usePlace } from './place'
+import { type Place, usePlace } from './place'
 import { usePresence } from './presence'
-import { useRoost, useTyping } from './roost'
-import { About, Join } from './rooms/about'
+import { useChats, useRoost, useTyping } from './roost'
+import { About } from './rooms/about'
 import { Forward } from './rooms/forward'
+import { Join, Readers } from './rooms/group'
+import { DeleteAccount } from './rooms/leave'
 import { NewChat, NewGroup } from './rooms/new_chat'
 import { Blocked, Devices, LinkDevice, Lock, Settings } from './rooms/settings'
 import { Start } from './start/start'
 import { Talk } from './talk/talk'
-import { words } from './words'
+import { dayOf, words } from './words'
 
 const ROOMS = {
   new: NewChat,
@@ -22,6 +24,7 @@ const ROOMS = {
   link: LinkDevice,
   lock: Lock,
   blocked: Blocked,
+  delete: DeleteAccount,
 }
 
 export function App(): ReactNode {
@@ -33,26 +36,18 @@ export function App(): ReactNode {
   return account ? <Panes /> : <Start />
 }
 
-function Panes(): ReactNode {
+export function Panes(): ReactNode {
   const place = usePlace()
   usePresence()
   const typing = useTyping()
   const chat = 'chat' in place ? place.chat : undefined
-  const Room = place.is === 'room' ? ROOMS[place.room] : undefined
+  useNewDay()
+  const third = thirdOf(place)
   return (
-    <div className="app" data-shows={place.is === 'chat' ? 'talk' : 'side'}>
+    <div className={third ? 'app three' : 'app'} data-shows={third ? 'third' : place.is === 'chat' ? 'talk' : 'side'}>
+      {!IS_ELEMENT && <Title />}
       <nav className="side" aria-label={words.chats}>
-        {Room ? (
-          <Room />
-        ) : place.is === 'about' ? (
-          <About key={place.chat} chat={place.chat} />
-        ) : place.is === 'forward' ? (
-          <Forward chat={place.chat} order={place.order} />
-        ) : place.is === 'join' ? (
-          <Join group={place.group} code={place.code} />
-        ) : (
-          <Chats current={chat} isArchive={place.is === 'chats' && place.isArchive} typing={typing} />
-        )}
+        {roomOf(place) ?? <Chats current={chat} isArchive={place.is === 'chats' && place.isArchive} typing={typing} />}
       </nav>
       <main className="pane">
         {chat ? (
@@ -68,6 +63,39 @@ function Panes(): ReactNode {
           </div>
         )}
       </main>
+      {third && <aside className="third">{third}</aside>}
     </div>
   )
+}
+
+/** What takes the place of the chats. */
+function roomOf(place: Place): ReactNode {
+  if (place.is === 'forward') return <Forward chat={place.chat} order={place.order} />
+  if (place.is === 'join') return <Join group={place.group} code={place.code} />
+  const Room = place.is === 'room' ? ROOMS[place.room] : undefined
+  return Room && <Room />
+}
+
+/** What stands beside a chat. */
+function thirdOf(place: Place): ReactNode {
+  if (place.is === 'about') return <About key={place.chat} chat={place.chat} />
+  return place.is === 'readers' && <Readers chat={place.chat} order={place.order} />
+}
+
+/** The tab says how many chats have news. */
+function Title(): ReactNode {
+  const count = useChats()?.filter(({ unread, isMuted }) => unread > 0 && !isMuted).length
+  useEffect(() => {
+    document.title = count ? `(${count}) Roost` : 'Roost'
+  }, [count])
+  return null
+}
+
+/** Draws the app again when "Today" has become "Yesterday". */
+function useNewDay(): void {
+  const [, setDay] = useState(dayOf(Date.now()))
+  useEffect(() => {
+    const timer = setInterval(() => setDay(dayOf(Date.now())), 30_000)
+    return () => clearInterval(timer)
+  }, [])
 }

@@ -3,7 +3,8 @@ import { open } from 'roost-client'
 import { App } from './app'
 import { showWhileHidden } from './notices'
 import { Device } from './roost'
-import { nameLanguage } from './words'
+import { keepFiles } from './update'
+import { nameLanguage, words } from './words'
 
 const root = document.getElementById('root')
 if (!root) throw new Error('index.html has no #root')
@@ -11,7 +12,10 @@ if (!root) throw new Error('index.html has no #root')
 nameLanguage()
 // The browser may delete the data of pages that do not ask for it.
 void navigator.storage?.persist?.()
-const roost = await open()
+const roost = await open().catch((error: unknown) => {
+  createRoot(root).render(<p className="hint">{isSecureContext ? words.noStore : words.noHttps}</p>)
+  throw error
+})
 showWhileHidden(roost)
 createRoot(root).render(
   <Device value={roost}>
@@ -19,4 +23,4 @@ createRoot(root).render(
   </Device>,
 )
 
-void navigator.serviceWorker?.register('worker.js')
+keepFiles().catch(console.warn)

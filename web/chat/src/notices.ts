@@ -1,4 +1,4 @@
-/** Notifications: from a page that nobody looks at, and from the service worker in push.ts while no page is open. */
+/** Notifications: from a hidden page, and from the service worker in push.ts while no page is open. */
 
 import { type ChatEntry, PushService, type Roost, textOf } from 'roost-client'
 import { nameOf } from './names'
@@ -25,6 +25,7 @@ export async function notify(registration: ServiceWorkerRegistration, chat: Chat
 }
 
 const registered = async (): Promise<ServiceWorkerRegistration | undefined> => {
+  if (IS_ELEMENT) return undefined
   const registration = await navigator.serviceWorker?.getRegistration(SCOPE)
   return registration?.scope.endsWith(SCOPE) ? registration : undefined
 }
@@ -45,9 +46,20 @@ export async function turnOn(roost: Roost): Promise<boolean> {
 }
 
 export async function turnOff(roost: Roost): Promise<void> {
-  localStorage.removeItem(KNOWN)
-  await (await registered())?.unregister()
+  await forgetNotifications()
   await roost.accounts.setPushTarget({})
+}
+
+/** Removes the notifications that are shown, and the worker with its subscription. */
+export async function forgetNotifications(): Promise<void> {
+  localStorage.removeItem(KNOWN)
+  await closeNotifications()
+  await (await registered())?.unregister()
+}
+
+/** Closes the notification of a chat, or all of them. */
+export async function closeNotifications(chat?: string): Promise<void> {
+  for (const shown of (await (await registered())?.getNotifications({ tag: chat })) ?? []) shown.close()
 }
 
 /** Lets the nodes wake this browser, if they can. */
@@ -62,7 +74,7 @@ async function subscribe(roost: Roost): Promise<void> {
   localStorage.setItem(KNOWN, known)
 }
 
-/** Shows new messages while nobody looks at this page. */
+/** Shows new messages while this page is hidden. */
 export function showWhileHidden(roost: Roost): void {
   const shown = new Map<string, number>()
   navigator.serviceWorker?.addEventListener('message', ({ data }: MessageEvent<{ go?: string }>) => {

@@ -4,7 +4,8 @@
  */
 
 import { useEffect, useState, useSyncExternalStore } from 'react'
-import { isGroup, type Roost, Subscription } from 'roost-client'
+import { type Roost, Subscription } from 'roost-client'
+import { isPerson } from './names'
 import { useRoost } from './roost'
 import { dayName, timeOf, words } from './words'
 
@@ -35,7 +36,7 @@ class Agreement {
   async check(): Promise<void> {
     if (this.roost.connection.is !== 'online') return
     for (const { id, hasWritten, person } of await this.roost.chats()) {
-      if (isGroup(id) || !hasWritten) continue
+      if (!isPerson(id) || !hasWritten) continue
       if (!person?.sees && !person?.hasAsked) await this.#say(id, Subscription.SUBSCRIBE)
       if (person?.asks && person.isSeen === undefined) await this.#say(id, Subscription.SUBSCRIBED)
     }

@@ -9,7 +9,7 @@ import { chatAddress } from './place'
 import { words } from './words'
 
 /** How long it may take, and how long nothing more may come until all is there. Browsers want to see a notification soon. */
-const ENDS_AFTER_MS = 8_000
+const ENDS_AFTER_MS = 10_000
 const QUIET_MS = 700
 
 interface Pushed {

@@ -1,9 +1,12 @@
 /** The device of this browser, and what components show of its store. */
 
 import { createContext, use, useEffect, useState, useSyncExternalStore } from 'react'
-import { type Change, type ChatEntry, type ConnectionState, type MessageEntry, Refusal, type Roost } from 'roost-client'
+import { type Change, type ChatEntry, type ConnectionState, type GroupRole, isGroup, type MessageEntry, Refusal, type Roost } from 'roost-client'
 
 export const Device = createContext<Roost | undefined>(undefined)
+
+/** False while the page of another site hides the chat, or is scrolled away from it. */
+export const OnScreen = /* @__PURE__ */ createContext(true)
 
 export function useRoost(): Roost {
   const roost = use(Device)
@@ -25,13 +28,13 @@ export function useConnection(): ConnectionState {
  */
 export function useStored<Value>(
   key: string,
-  read: (roost: Roost) => Promise<Value>,
+  read: (roost: Roost, unwanted: AbortSignal) => Promise<Value>,
   concerns: (change: Change) => boolean = (change) => change.is === 'changed',
 ): Value | undefined {
   const roost = useRoost()
   const [stored, setStored] = useState<{ key: string; value: Value }>()
   useEffect(() => {
-    let isCurrent = true
+    const unwanted = new AbortController()
     let isReading = false
     let isOld = false
     let hasFailed = false
@@ -39,12 +42,12 @@ export function useStored<Value>(
       isOld = true
       if (isReading) return
       isReading = true
-      while (isOld && isCurrent) {
+      while (isOld && !unwanted.signal.aborted) {
         isOld = false
         hasFailed = false
         try {
-          const value = await read(roost)
-          if (isCurrent) setStored({ key, value })
+          const value = await read(roost, unwanted.signal)
+          if (!unwanted.signal.aborted) setStored({ key, value })
         } catch (error) {
           hasFailed = true
           if (!(error instanceof Refusal)) console.error(error)
@@ -58,7 +61,7 @@ export function useStored<Value>(
       if (isBack || concerns(change)) void load()
     })
     return () => {
-      isCurrent = false
+      unwanted.abort()
       end()
     }
     // `key` stands for what `read` and `concerns` depend on.
@@ -72,6 +75,18 @@ export function useChat(id: string): ChatEntry | undefined {
   return useStored(id, (roost) => roost.chat(id), isAbout(id))
 }
 
+export function useMessage(chat: string, order: number): MessageEntry | undefined {
+  const message = useStored(`${chat} ${order}`, async (roost) => (await roost.messagesFrom(chat, order, 1))[0], isAbout(chat))
+  return message?.order === order ? message : undefined
+}
+
+/** The members of a group, as the server names them. A person, and a group that this user has left, have none. */
+export function useMembers(chat: string): { user: string; role: GroupRole }[] | undefined {
+  const read = async (roost: Roost) =>
+    isGroup(chat) && !(await roost.chat(chat)).hasLeft ? (await roost.accounts.getGroup({ group: chat })).members : []
+  return useStored(chat, read, isAbout(chat))
+}
+
 /** The last messages before the one with the order `before`. While others are read, those before stay. */
 export function useMessages(chat: string, limit: number, before: number): MessageEntry[] | undefined {
   const key = `${chat} ${limit} ${before}`
@@ -83,7 +98,7 @@ export function useMessages(chat: string, limit: number, before: number): Messag
   return messages ?? (last?.chat === chat ? last.messages : undefined)
 }
 
-const isAbout =
+export const isAbout =
   (chat: string) =>
   (change: Change): boolean =>
     change.is === 'changed' && change.chats.includes(chat)

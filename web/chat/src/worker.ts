@@ -1,12 +1,16 @@
 /**
  * Keeps the files of the app in the browser, so that it opens without a network, and when its node is dead.
  *
- * Each build has a cache of its own. A page gets all files of one build: a new worker waits until the pages of the old one are closed.
+ * Each build has a cache of its own. A page gets all files of one build: a new worker waits until the pages of the old one are closed,
+ * or the person asks for it.
  */
 
-declare const BUILD: { id: string; files: string[] }
+/** `files` has the digest of each path. */
+declare const BUILD: { id: string; files: Record<string, string> }
 
 interface Worker {
+  skipWaiting(): Promise<void>
+  addEventListener(type: 'message', listener: () => void): void
   addEventListener(type: 'install' | 'activate', listener: (event: { waitUntil: (work: Promise<unknown>) => void }) => void): void
   addEventListener(type: 'fetch', listener: (event: { request: Request; respondWith: (answer: Promise<Response>) => void }) => void): void
 }
@@ -15,8 +19,12 @@ const worker = globalThis as unknown as Worker
 const name = `roost-${BUILD.id}`
 
 worker.addEventListener('install', (event) => {
-  event.waitUntil(caches.open(name).then((cache) => cache.addAll(BUILD.files)))
+  // During an upgrade, nodes serve two builds. A file of the other one fails the installation, and the browser tries again later.
+  const requests = Object.entries(BUILD.files).map(([path, integrity]) => new Request(path, { integrity, cache: 'no-cache' }))
+  event.waitUntil(caches.open(name).then((cache) => cache.addAll(requests)))
 })
+
+worker.addEventListener('message', () => void worker.skipWaiting())
 
 worker.addEventListener('activate', (event) => {
   const old = caches.keys().then((names) => names.filter((other) => other.startsWith('roost-') && other !== name))
@@ -25,7 +33,7 @@ worker.addEventListener('activate', (event) => {
 
 worker.addEventListener('fetch', (event) => {
   const { origin, pathname } = new URL(event.request.url)
-  if (event.request.method !== 'GET' || origin !== location.origin || !BUILD.files.includes(pathname)) return
+  if (event.request.method !== 'GET' || origin !== location.origin || !(pathname in BUILD.files)) return
   const kept = caches.open(name).then((cache) => cache.match(pathname))
   event.respondWith(kept.then((answer) => answer ?? fetch(event.request)))
 })

@@ -1,14 +1,17 @@
 /** The list of chats, with search. */
 
-import { type ReactNode, useEffect, useState } from 'react'
+import { type ReactNode, useState } from 'react'
 import { type ChatEntry, isGroup, isPicture, type MessageEntry, textOf } from 'roost-client'
-import { nameOf } from '../names'
-import { Face, matches, Tick, useName } from '../parts/face'
+import { texts } from '../element/texts'
+import { nameOf, shortNameOf } from '../names'
+import { arrows } from '../parts/arrows'
+import { Face, matches, Tick } from '../parts/face'
 import { Brand, Icon, Tool } from '../parts/icon'
 import { chatAddress, go, roomAddress } from '../place'
-import { useChats, useConnection, useRoost, useStored } from '../roost'
-import { changeText } from '../talk/change'
+import { useChat, useChats, useStored } from '../roost'
+import { isEvent, useEventText } from '../talk/event'
 import { shortTime, words } from '../words'
+import { Notes } from './notes'
 
 export function Chats(props: { current?: string; isArchive: boolean; typing: Record<string, string> }): ReactNode {
   const { current, isArchive, typing } = props
@@ -20,9 +23,7 @@ export function Chats(props: { current?: string; isArchive: boolean; typing: Rec
   return (
     <>
       <header>
-        <h1 className="brand">
-          <Brand />
-        </h1>
+        <h1 className="brand">{IS_ELEMENT ? words.chats : <Brand />}</h1>
         <Tool icon="new" label={words.newChat} onPress={() => go(roomAddress('new'))} />
         <Tool icon="more" label={words.settings} onPress={() => go(roomAddress('settings'))} />
       </header>
@@ -31,13 +32,13 @@ export function Chats(props: { current?: string; isArchive: boolean; typing: Rec
         <span className="hide">{words.search}</span>
         <input type="search" placeholder={words.search} value={term} onChange={(event) => setTerm(event.target.value)} />
       </label>
-      <Connection />
+      <Notes />
       {term.trim() ? (
         <Found term={term.trim()} chats={shown} current={current} />
-      ) : chats && listed.length === 0 && !isArchive ? (
+      ) : chats && shown.length === 0 ? (
         <Quiet />
       ) : (
-        <ul className="chats">
+        <ul className="chats" onKeyDown={arrows('.chat')}>
           {isArchive && (
             <li>
               <a className="chat old" href="#">
@@ -103,7 +104,7 @@ function Entry({ chat, isCurrent, typing }: { chat: ChatEntry; isCurrent: boolea
 /** The last message in one line. */
 function Preview({ message }: { message: MessageEntry }): ReactNode {
   const { content, isMine, sent, chat, author } = message
-  if (content.is === 'change') return <ChangePreview message={message} />
+  if (isEvent(content)) return <EventPreview message={message} />
   if (content.is === 'deleted' || content.is === 'withdrawn') return isMine ? words.youDeleted : words.deleted
   return (
     <>
@@ -124,62 +125,16 @@ function Preview({ message }: { message: MessageEntry }): ReactNode {
 }
 
 function Author({ id }: { id: string }): ReactNode {
-  return <b>{useName(id)}: </b>
+  return <b>{shortNameOf(id, useChat(id)?.person)}: </b>
 }
 
-function ChangePreview({ message }: { message: MessageEntry }): ReactNode {
-  const text = useStored(`change ${message.chat} ${message.order}`, (roost) => changeText(roost, message))
-  return text
-}
-
-/** How long a page may be without a connection before it says so. It changes nodes within this time. */
-const OFFLINE_AFTER_MS = 2_000
-
-/** The connection, where it matters to people. */
-function Connection(): ReactNode {
-  const connection = useConnection()
-  const isOffline = connection.is === 'offline' || connection.is === 'connecting'
-  const [isLong, setLong] = useState(false)
-  useEffect(() => {
-    setLong(false)
-    const timer = isOffline && setTimeout(() => setLong(true), OFFLINE_AFTER_MS)
-    return () => clearTimeout(timer || undefined)
-  }, [isOffline])
-  const roost = useRoost()
-  const waiting = useStored('waiting', (roost) => roost.waiting()) ?? 0
-  const note = (icon: string, title: string, text: string, action?: ReactNode): ReactNode => (
-    <div className="note" role="status">
-      <Icon name={icon} />
-      <span>
-        <b>{title}</b>
-        {text} {action}
-      </span>
-    </div>
-  )
-  switch (connection.is) {
-    case 'offline':
-    case 'connecting':
-      return isLong && note('offline', words.offline, words.offlineHint(waiting))
-    case 'full':
-      return note('alert', words.storageFull, words.storageFullHint)
-    case 'ended': {
-      const again = (
-        <button type="button" className="as-link" onClick={() => void roost.signOut().then(() => location.reload())}>
-          {words.startAgain}
-        </button>
-      )
-      return note('alert', words.signedOut, words.signedOutHint, again)
-    }
-    case 'online':
-      return null
-  }
-}
+const EventPreview = ({ message }: { message: MessageEntry }): ReactNode => useEventText(message)
 
 function Found({ term, chats, current }: { term: string; chats: ChatEntry[]; current?: string }): ReactNode {
   const people = chats.filter((chat) => matches(chat, term))
-  const messages = useStored(`search ${term}`, (roost) => roost.search(term, FOUND_MAX))
+  const messages = useStored(`search ${term}`, (roost, unwanted) => roost.search(term, FOUND_MAX, unwanted), () => false)
   return (
-    <div className="chats">
+    <div className="chats" onKeyDown={arrows('.chat')}>
       {people.length > 0 && <h2 className="shelf">{words.people}</h2>}
       <ul>
         {people.map((chat) => (
@@ -200,7 +155,7 @@ function Found({ term, chats, current }: { term: string; chats: ChatEntry[]; cur
 const FOUND_MAX = 50
 
 function FoundMessage({ message, term }: { message: MessageEntry; term: string }): ReactNode {
-  const chat = useStored(message.chat, (roost) => roost.chat(message.chat))
+  const chat = useChat(message.chat)
   const text = textOf(message.content)
   const at = Math.max(0, text.toLocaleLowerCase().indexOf(term.toLocaleLowerCase()))
   const from = Math.max(0, at - 20)
@@ -235,17 +190,21 @@ function Quiet(): ReactNode {
         <path d="M8 88Q104 92 200 84" fill="none" stroke="var(--lamp)" strokeWidth="4" strokeLinecap="round" />
       </svg>
       <h2>{words.quiet}</h2>
-      <p>{words.quietHint}</p>
-      <a className="button go" href={roomAddress('new')}>
-        <Icon name="new" />
-        {words.newChat}
-      </a>
-      <Invite />
+      <p>{IS_ELEMENT ? texts.quietHint : words.quietHint}</p>
+      {!IS_ELEMENT && (
+        <>
+          <a className="button go" href={roomAddress('new')}>
+            <Icon name="new" />
+            {words.newChat}
+          </a>
+          <Invite />
+        </>
+      )}
     </div>
   )
 }
 
-/** Gives the address of this page to somebody. */
+/** Gives the address of this page to a friend. */
 export function Invite(): ReactNode {
   const [isCopied, setCopied] = useState(false)
   const invite = async (): Promise<void> => {

@@ -1,16 +1,14 @@
 /** Names, pictures and ticks, as they stand in several places. */
 
-import { type ReactNode, useEffect, useState } from 'react'
-import { type ChatEntry, isGroup, type Person, type Sent } from 'roost-client'
+import type { ReactNode } from 'react'
+import { type ChatEntry, isGroup, type Person, ROOST_CHAT, type Sent } from 'roost-client'
 import { nameOf } from '../names'
-import { useStored } from '../roost'
+import { useChat } from '../roost'
 import { words } from '../words'
+import { useAddress } from './address'
 import { Icon } from './icon'
 
-export const useName = (id: string): string => {
-  const chat = useStored(id, (roost) => roost.chat(id), (change) => change.is === 'changed' && change.chats.includes(id))
-  return nameOf(id, chat?.person)
-}
+export const useName = (id: string): string => nameOf(id, useChat(id)?.person)
 
 /** A hue that stays with a person. */
 export function hueOf(id: string): number {
@@ -21,28 +19,16 @@ export function hueOf(id: string): number {
 }
 
 export function Face({ id, person, small }: { id: string; person?: Person; small?: boolean }): ReactNode {
-  const picture = usePicture(person)
+  const picture = useAddress(person?.picture, person?.pictureType)
   const group = isGroup(id)
   const kind = `face ${group ? 'group' : ''} ${small ? 's' : ''}`
   const initials = initialsOf(person?.name ?? '')
+  const icon = id === ROOST_CHAT ? 'info' : group ? 'people' : 'person'
   return (
     <span className={kind} style={{ '--hue': hueOf(id) } as object} aria-hidden="true">
-      {picture ? <img src={picture} alt="" /> : initials || <Icon name={group ? 'people' : 'person'} />}
+      {picture ? <img src={picture} alt="" /> : initials || <Icon name={icon} />}
     </span>
   )
-}
-
-function usePicture(person: Person | undefined): string | undefined {
-  const [url, setUrl] = useState<string>()
-  const bytes = person?.picture
-  const type = person?.pictureType
-  useEffect(() => {
-    if (!bytes?.length) return setUrl(undefined)
-    const made = URL.createObjectURL(new Blob([bytes as BlobPart], { type }))
-    setUrl(made)
-    return () => URL.revokeObjectURL(made)
-  }, [bytes, type])
-  return url
 }
 
 function initialsOf(name: string): string {
@@ -74,6 +60,6 @@ export function Tick({ sent }: { sent: Sent | undefined }): ReactNode {
 /** The chats in which a search term stands, by name or number. */
 export function matches(chat: ChatEntry, term: string): boolean {
   const digits = term.replace(/\D/g, '').replace(/^0+/, '')
-  const isNumber = digits.length > 2 && chat.id.includes(digits)
+  const isNumber = digits.length > 2 && !/\p{L}/u.test(term) && chat.id.includes(digits)
   return isNumber || nameOf(chat.id, chat.person).toLocaleLowerCase().includes(term.toLocaleLowerCase())
 }

@@ -1,4 +1,5 @@
 import type { ReactNode } from 'react'
+import { goBack } from '../place'
 
 /** An icon of the sprite in index.html. It has a label only where no text says the same. */
 export function Icon({ name, label, flips }: { name: string; label?: string; flips?: boolean }): ReactNode {
@@ -18,14 +19,28 @@ export function Tool(props: {
   kind?: string
   type?: 'submit'
   isDisabled?: boolean
+  /** The keyboard has another way to the same. */
+  isForMouse?: boolean
   onPress?: () => void
 }): ReactNode {
-  const { icon, label, flips, kind = '', type = 'button', isDisabled, onPress } = props
+  const { icon, label, flips, kind = '', type = 'button', isDisabled, isForMouse, onPress } = props
   return (
-    <button type={type} className={`tool ${kind}`} aria-label={label} title={label} disabled={isDisabled} onClick={onPress}>
+    <button
+      type={type}
+      className={`tool ${kind}`}
+      aria-label={label}
+      title={label}
+      tabIndex={isForMouse ? -1 : undefined}
+      disabled={isDisabled}
+      onClick={onPress}
+    >
       <Icon name={icon} flips={flips} />
     </button>
   )
+}
+
+export function Back({ to, label, kind }: { to: string; label: string; kind?: string }): ReactNode {
+  return <Tool icon="back" flips kind={kind} label={label} onPress={() => goBack(to)} />
 }
 
 export function Brand(): ReactNode {
@@ -39,10 +54,10 @@ export function Brand(): ReactNode {
   )
 }
 
-export function Wren(): ReactNode {
+export function Wren({ hasPerch }: { hasPerch?: boolean }): ReactNode {
   return (
     <svg aria-hidden="true">
-      <use href="#wren" />
+      <use href={hasPerch ? '#logo' : '#wren'} />
     </svg>
   )
 }

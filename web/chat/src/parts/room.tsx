@@ -1,23 +1,25 @@
 /** The parts of rooms: new chat, settings and what belongs to them. They take the place of the chats. */
 
-import { lazy, type ReactNode, Suspense, useEffect, useId, useRef, useState } from 'react'
+import { type FormEvent, lazy, type ReactNode, Suspense, useEffect, useId, useRef, useState } from 'react'
 import { faceOf } from 'roost-client'
+import { nameOf } from '../names'
+import { useChat, useRoost } from '../roost'
 import { words } from '../words'
-import { Icon, Tool } from './icon'
+import { Face } from './face'
+import { Back, Icon } from './icon'
 import { reasonOf } from './refusal'
 
-export function Room(props: { title: string; back?: string; tool?: ReactNode; foot?: ReactNode; children: ReactNode }): ReactNode {
-  const { title, back = '#', tool, foot, children } = props
+export function Room(props: { title: string; back?: string; foot?: ReactNode; children: ReactNode }): ReactNode {
+  const { title, back = '#', foot, children } = props
   return (
     <div className="room">
       <header className="top">
-        <a className="tool" href={back} aria-label={words.back} title={words.back}>
-          <Icon name="back" flips />
-        </a>
-        <h1>{title}</h1>
-        {tool}
+        <Back to={back} label={words.back} />
+        <h1 className="one">{title}</h1>
       </header>
-      <div className="in">{children}</div>
+      <div className="in" tabIndex={0} role="region" aria-label={title}>
+        {children}
+      </div>
       {foot && <footer>{foot}</footer>}
     </div>
   )
@@ -46,7 +48,11 @@ export function Row(props: {
         <b className="one" dir="auto">
           {name}
         </b>
-        {small && <small>{small}</small>}
+        {small && (
+          <small>
+            <bdi>{small}</bdi>
+          </small>
+        )}
       </span>
       {end}
       {href && <Icon name="next" flips />}
@@ -75,49 +81,80 @@ export function Row(props: {
   )
 }
 
+/** A row with the face and name of a person. */
+export function PersonRow({ id, ...row }: { id: string; small?: string; end?: ReactNode; onPress?: () => void }): ReactNode {
+  const person = useChat(id)?.person
+  const isMe = useRoost().account?.user === id
+  return <Row face={<Face id={id} person={person} />} name={isMe ? words.you : nameOf(id, person)} {...row} />
+}
+
+/** A name that people can change. */
+export function NameForm(props: { label: string; name: string; isBusy: boolean; onSave: (name: string) => void }): ReactNode {
+  const { label, name, isBusy, onSave } = props
+  const [typed, setTyped] = useState<string>()
+  const fresh = (typed ?? name).trim()
+  const save = (event: FormEvent): void => {
+    event.preventDefault()
+    onSave(fresh)
+  }
+  return (
+    <form className="named" onSubmit={save}>
+      <Field label={label} value={typed ?? name} onChange={setTyped} input={{ maxLength: 60, dir: 'auto' }} />
+      <button className="button" disabled={isBusy || !fresh || fresh === name}>
+        {words.save}
+      </button>
+    </form>
+  )
+}
+
 /** A labelled field. */
 export function Field(props: {
   label: string
   value: string
   onChange: (value: string) => void
   kind?: string
-  before?: ReactNode
   input?: React.InputHTMLAttributes<HTMLInputElement>
 }): ReactNode {
-  const { label, value, onChange, kind = '', before, input } = props
+  const { label, value, onChange, kind = '', input } = props
   const id = useId()
   return (
     <div className={`entry ${kind}`}>
       <label htmlFor={id}>{label}</label>
       <span>
-        {before}
         <input id={id} value={value} onChange={(event) => onChange(event.target.value)} {...input} />
       </span>
     </div>
   )
 }
 
-/** A question above everything. The way back is the last answer. */
-export function Question(props: {
-  title: string
+export interface Answer {
   text: string
-  children?: ReactNode
-  answers: { text: string; isBad?: boolean; onPress: () => void }[]
-  onClose: () => void
-}): ReactNode {
-  const { title, text, children, answers, onClose } = props
+  isBad?: boolean
+  onPress: () => void
+}
+
+/** A question above everything. Each answer closes it. `no` is the way back, and stands last. */
+export function Question(props: { title: string; text?: string; answers: Answer[]; no?: string; onClose: () => void }): ReactNode {
+  const { title, text, answers, no = words.cancel, onClose } = props
   const dialog = useRef<HTMLDialogElement>(null)
-  useEffect(() => dialog.current?.showModal(), [])
+  const last = useRef<HTMLButtonElement>(null)
+  useEffect(() => {
+    dialog.current?.showModal()
+    last.current?.focus()
+  }, [])
+  const close = (): void => dialog.current?.close()
   return (
     <dialog ref={dialog} className="panel" aria-label={title} onClose={onClose}>
-      <h3>{title}</h3>
-      <p>{text}</p>
-      {children}
-      {answers.map(({ text, isBad, onPress }, at) => (
-        <button key={text} type="button" className={`button wide ${isBad ? 'bad' : ''}`} autoFocus={at === answers.length - 1} onClick={onPress}>
+      <h2>{title}</h2>
+      {text && <p>{text}</p>}
+      {answers.map(({ text, isBad, onPress }) => (
+        <button key={text} type="button" className={`button wide ${isBad ? 'bad' : ''}`} onClick={() => (close(), onPress())}>
           {text}
         </button>
       ))}
+      <button ref={last} type="button" className="button wide" onClick={close}>
+        {no}
+      </button>
     </dialog>
   )
 }
@@ -145,11 +182,12 @@ export function FaceChooser({ children, onChoose }: { children: ReactNode; onCho
     if (face) onChoose(face)
   }
   return (
-    <button type="button" className="pic" aria-label={words.changePicture} title={words.changePicture} onClick={() => input.current?.click()}>
+    <span className="pic">
       {children}
       <Icon name="camera" />
-      <input ref={input} type="file" accept="image/*" hidden onClick={(event) => event.stopPropagation()} onChange={() => void choose()} />
-    </button>
+      <button type="button" aria-label={words.changePicture} title={words.changePicture} onClick={() => input.current?.click()} />
+      <input ref={input} type="file" accept="image/*" hidden onChange={() => void choose()} />
+    </span>
   )
 }
 
@@ -173,5 +211,3 @@ export function Failure({ text }: { text: string }): ReactNode {
     </p>
   )
 }
-
-export { Tool }

@@ -1,14 +1,14 @@
 /** Sends a message to other chats. */
 
 import { type ReactNode, useState } from 'react'
-import { type MessageEntry, type Roost, textOf } from 'roost-client'
+import { type MessageEntry, type Roost, ROOST_CHAT, textOf } from 'roost-client'
 import { nameOf } from '../names'
+import { useAddress } from '../parts/address'
 import { hueOf, useName } from '../parts/face'
 import { Tool } from '../parts/icon'
 import { Failure, Room, useWork } from '../parts/room'
-import { chatAddress, go } from '../place'
-import { useChats, useRoost, useStored } from '../roost'
-import { usePreview } from '../talk/file'
+import { chatAddress, goBack, goInstead } from '../place'
+import { useChats, useMessage, useRoost } from '../roost'
 import { words } from '../words'
 import { Choice } from './new_chat'
 
@@ -16,15 +16,16 @@ export function Forward({ chat, order }: { chat: string; order: number }): React
   const roost = useRoost()
   const work = useWork()
   const [chosen, setChosen] = useState<string[]>([])
-  const chats = useChats()?.filter(({ hasLeft, last }) => !hasLeft && last !== undefined) ?? []
-  const message = useStored(`${chat} ${order}`, async (roost) => (await roost.messages(chat, 1, order + 1))[0])
+  const chats = useChats()?.filter(({ id, hasLeft, last }) => id !== ROOST_CHAT && !hasLeft && last !== undefined) ?? []
+  const message = useMessage(chat, order)
   const author = useName(message?.author ?? chat)
-  const preview = usePreview(message?.content.is === 'file' ? message.content.file.preview : undefined)
+  const preview = useAddress(message?.content.is === 'file' ? message.content.file.preview : undefined)
   const submit = (): void =>
     work.run(async () => {
       if (!message) return
       for (const id of chosen) await forward(roost, message, id)
-      go(chatAddress(chosen.length === 1 ? (chosen[0] ?? chat) : chat))
+      if (chosen.length === 1) goInstead(chatAddress(chosen[0] ?? chat))
+      else goBack(chatAddress(chat))
     })
   const names = chats.filter(({ id }) => chosen.includes(id)).map(({ id, person }) => nameOf(id, person))
   const foot = (
@@ -55,6 +56,6 @@ async function forward(roost: Roost, message: MessageEntry, to: string): Promise
   if (content.is === 'text') return roost.send(to, content.text)
   const file = await roost.file(message)
   if (content.is !== 'file' || !file) return
-  const { name, preview } = content.file
-  return roost.send(to, { is: 'file', content: file, name, preview, text: content.text })
+  const { name, preview, width, height } = content.file
+  return roost.send(to, { is: 'file', content: file, name, preview, width, height, text: content.text })
 }

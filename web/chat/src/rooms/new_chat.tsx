@@ -1,18 +1,18 @@
 /** Finds people by name or number, and makes groups. */
 
 import { type FormEvent, type ReactNode, useEffect, useState } from 'react'
-import { type ChatEntry, isGroup } from 'roost-client'
+import type { ChatEntry } from 'roost-client'
 import { Invite } from '../chats/chats'
-import { nameOf, spaced } from '../names'
+import { texts } from '../element/texts'
+import { isPerson, nameOf, spaced } from '../names'
 import { Face, matches } from '../parts/face'
-import { Failure, Field, Room, Row, useWork } from '../parts/room'
-import { chatAddress, go, roomAddress } from '../place'
+import { Failure, Field, PersonRow, Room, Row, useWork } from '../parts/room'
+import { chatAddress, goInstead, roomAddress } from '../place'
 import { useChats, useRoost } from '../roost'
-import { countryHere, international } from '../start/countries'
 import { words } from '../words'
 
 /** The shortest number that is looked up while people type. */
-const DIGITS_MIN = 8
+const DIGITS_MIN = 7
 const PAUSE_MS = 400
 
 export function NewChat(): ReactNode {
@@ -21,68 +21,63 @@ export function NewChat(): ReactNode {
   const [found, setFound] = useState<{ phone: string; user?: string }>()
   const work = useWork()
   const chats = useChats() ?? []
-  const known = term ? chats.filter((chat) => !isGroup(chat.id) && matches(chat, term)) : []
-  const phone = international(term, countryHere())
-  const isNumber = /^[\s\d+()/.-]+$/.test(term) && phone.replace(/\D/g, '').length >= DIGITS_MIN
+  const known = chats.filter((chat) => isPerson(chat.id) && matches(chat, term.trim()))
+  const phone = term.trim()
+  const isNumber = !IS_ELEMENT && /^[\s\d+()/.-]+$/.test(term) && phone.replace(/\D/g, '').length >= DIGITS_MIN
   useEffect(() => {
-    setFound(undefined)
     if (!isNumber) return work.clear()
     const timer = setTimeout(() => {
       work.run(async () => {
-        const { contacts } = await roost.accounts.findContacts({ phones: [phone] })
-        setFound({ phone, user: contacts[0]?.user })
+        const [contact] = await roost.findContacts([phone])
+        setFound({ phone, user: contact?.user })
       })
     }, PAUSE_MS)
     return () => clearTimeout(timer)
   }, [roost, isNumber, phone])
-  const user = found?.user
+  const user = found?.phone === phone ? found.user : undefined
   const people = user && !known.some((chat) => chat.id === user) ? [user, ...known.map(({ id }) => id)] : known.map(({ id }) => id)
   return (
     <Room title={words.newChat}>
-      <Field label={words.nameOrNumber} value={term} onChange={setTerm} input={{ autoFocus: true, autoComplete: 'off' }} />
+      <Field label={IS_ELEMENT ? texts.name : words.nameOrNumber} value={term} onChange={setTerm} input={{ autoFocus: true, autoComplete: 'off' }} />
       <Failure text={work.error} />
+      {!phone && (
+        <ul className="rows">
+          <Row icon="people" name={words.newGroup} href={roomAddress('group')} />
+        </ul>
+      )}
       {people.length > 0 && (
         <section>
-          <h2 className="shelf">{words.onRoost}</h2>
+          <h2 className="shelf">{IS_ELEMENT ? words.people : words.onRoost}</h2>
           <ul className="rows">
             {people.map((id) => (
-              <PersonRow key={id} id={id} chats={chats} onPress={() => go(chatAddress(id))} />
+              <PersonRow key={id} id={id} small={known.some((chat) => chat.id === id && chat.person?.name) ? spaced(id) : undefined} onPress={() => goInstead(chatAddress(id))} />
             ))}
           </ul>
         </section>
       )}
-      {found && !user && known.length === 0 && (
+      {found?.phone === phone && !user && known.length === 0 && (
         <div className="blank">
-          <Face id={found.phone} />
+          <Face id={phone} />
           <h2>{words.notHere}</h2>
-          <p>{words.notHereHint(spaced(found.phone))}</p>
+          <p>{words.notHereHint(phone)}</p>
           <Invite />
         </div>
       )}
-      <ul className="rows push">
-        <Row icon="people" name={words.newGroup} href={roomAddress('group')} />
-      </ul>
     </Room>
   )
-}
-
-function PersonRow({ id, chats, onPress }: { id: string; chats: ChatEntry[]; onPress: () => void }): ReactNode {
-  const person = chats.find((chat) => chat.id === id)?.person
-  const name = nameOf(id, person)
-  return <Row face={<Face id={id} person={person} />} name={name} small={name.startsWith('+') ? undefined : spaced(id)} onPress={onPress} />
 }
 
 /** Chooses people, for a new group or for one that exists. */
 export function People(props: { chosen: string[]; without?: string[]; onChange: (chosen: string[]) => void }): ReactNode {
   const { chosen, without = [], onChange } = props
   const chats = useChats() ?? []
-  const people = chats.filter(({ id }) => !isGroup(id) && !without.includes(id))
+  const people = chats.filter(({ id }) => isPerson(id) && !without.includes(id))
   return <Choice chats={people} chosen={chosen} onChange={onChange} />
 }
 
 /** A list of chats with a box for each. */
 export function Choice(props: {
-  chats: NonNullable<ReturnType<typeof useChats>>
+  chats: ChatEntry[]
   chosen: string[]
   onChange: (chosen: string[]) => void
 }): ReactNode {
@@ -119,7 +114,7 @@ export function NewGroup(): ReactNode {
     work.run(async () => {
       await roost.accounts.createGroup({ group, name: name.trim(), members })
       await roost.change(group, {})
-      go(chatAddress(group))
+      goInstead(chatAddress(group))
     })
   }
   const create = (
@@ -137,4 +132,3 @@ export function NewGroup(): ReactNode {
     </Room>
   )
 }
-

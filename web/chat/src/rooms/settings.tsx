@@ -1,27 +1,24 @@
 /** The account: name, devices, registration lock, blocked people, and the way out. */
 
 import { type FormEvent, type ReactNode, useEffect, useState } from 'react'
-import type { Change } from 'roost-client'
-import { nameOf, spaced } from '../names'
+import { spaced } from '../names'
 import { areOn, comeAlways, turnOff, turnOn } from '../notices'
 import { Face } from '../parts/face'
 import { Icon } from '../parts/icon'
-import { FaceChooser, Failure, Field, Qr, Question, Room, Row, useWork } from '../parts/room'
+import { FaceChooser, Failure, Field, NameForm, PersonRow, Qr, Question, Room, Row, useWork } from '../parts/room'
 import { linkAddress, type Room as RoomName, roomAddress } from '../place'
-import { useRoost, useStored } from '../roost'
-import { words } from '../words'
+import { isAbout, useChat, useRoost, useStored } from '../roost'
+import { dayName, words } from '../words'
+import { SignOut } from './leave'
 
 export function Settings(): ReactNode {
   const roost = useRoost()
   const work = useWork()
-  const [name, setName] = useState<string>()
   const [isLeaving, setLeaving] = useState(false)
   const me = roost.account?.user ?? ''
-  const isMine = (change: Change): boolean => change.is === 'changed' && change.chats.includes(me)
-  const profile = useStored('profile', (roost) => roost.accounts.getProfile({ user: me }), isMine)
-  const known = useStored('me', (roost) => roost.chat(me))?.person?.name
-  const waiting = useStored('waiting', (roost) => roost.waiting()) ?? 0
-  const shown = name ?? profile?.name ?? known ?? ''
+  const profile = useStored('profile', (roost) => roost.accounts.getProfile({ user: me }), isAbout(me))
+  const known = useChat(me)?.person
+  const { name = '', picture, pictureType } = profile ?? known ?? {}
   const change = (change: { name: string } | { picture: Uint8Array<ArrayBuffer>; pictureType: string }): void =>
     work.run(async () => {
       // A profile that could not be read must not be replaced by half of one.
@@ -29,56 +26,34 @@ export function Settings(): ReactNode {
       await roost.accounts.setProfile({ name, picture, pictureType, forContacts, isUnlisted, ...change })
       await roost.change(me, {})
     })
-  const save = (event: FormEvent): void => {
-    event.preventDefault()
-    change({ name: shown.trim() })
-  }
-  const signOut = (): void =>
-    work.run(async () => {
-      await roost.signOut()
-      location.hash = ''
-      location.reload()
-    })
   const room = (icon: string, name: string, room: RoomName): ReactNode => <Row icon={icon} name={name} href={roomAddress(room)} />
-  const isLost = waiting > 0
   return (
     <Room title={words.settings}>
       <div className="self">
         <FaceChooser onChoose={(picture) => change({ picture, pictureType: 'image/jpeg' })}>
-          <Face id={me} person={{ id: me, name: shown, picture: profile?.picture, pictureType: profile?.pictureType, atMs: 0 }} />
+          <Face id={me} person={{ id: me, name, picture, pictureType, atMs: 0 }} />
         </FaceChooser>
+        {IS_ELEMENT && <h2 dir="auto">{name}</h2>}
         <p>
           <bdi>{spaced(me)}</bdi>
         </p>
       </div>
-      <form className="named" onSubmit={save}>
-        <Field label={words.yourName} value={shown} onChange={setName} input={{ maxLength: 60, autoComplete: 'name' }} />
-        <button className="button" disabled={work.isBusy || name === undefined || name === profile?.name}>
-          {words.save}
-        </button>
-      </form>
-      <p className="foot">{words.yourNameHint}</p>
+      {!IS_ELEMENT && <NameForm label={words.yourName} name={name} isBusy={work.isBusy} onSave={(name) => change({ name })} />}
+      {!IS_ELEMENT && <p className="foot">{words.yourNameHint}</p>}
       <Failure text={work.error} />
       <ul className="rows">
         {room('laptop', words.devices, 'devices')}
-        {room('lock', words.registrationLock, 'lock')}
-        <Notifications />
+        {!IS_ELEMENT && room('lock', words.registrationLock, 'lock')}
+        {!IS_ELEMENT && <Notifications />}
         {room('block', words.blockedPeople, 'blocked')}
       </ul>
-      <ul className="rows">
-        <Row icon="out" name={words.signOut} isBad onPress={() => setLeaving(true)} />
-      </ul>
-      {isLeaving && (
-        <Question
-          title={isLost ? words.waitingQuestion(waiting) : words.signOutQuestion}
-          text={isLost ? words.waitingHint : words.signOutHint}
-          onClose={() => setLeaving(false)}
-          answers={[
-            { text: isLost ? words.deleteAndSignOut : words.signOut, isBad: true, onPress: signOut },
-            { text: words.staySignedIn, onPress: () => setLeaving(false) },
-          ]}
-        />
+      {!IS_ELEMENT && (
+        <ul className="rows">
+          <Row icon="out" name={words.signOut} isBad onPress={() => setLeaving(true)} />
+          <Row icon="bin" name={words.deleteAccount} isBad href={roomAddress('delete')} />
+        </ul>
       )}
+      {isLeaving && <SignOut onClose={() => setLeaving(false)} />}
     </Room>
   )
 }
@@ -98,7 +73,8 @@ function Notifications(): ReactNode {
   return <Row icon="bell" name={words.notifications} small={small} end={end} onPress={press} />
 }
 
-const day = (days: number): string => new Date(days * 86_400_000).toLocaleDateString()
+/** The server counts days in UTC. Their noon has the same date in nearly all time zones. */
+const day = (days: number): string => dayName((days + 0.5) * 86_400_000)
 
 export function Devices(): ReactNode {
   const roost = useRoost()
@@ -107,7 +83,6 @@ export function Devices(): ReactNode {
   const devices = useStored('devices', async (roost) => (await roost.accounts.listDevices({})).devices)
   const remove = (name: string): void =>
     work.run(async () => {
-      setRemoving(undefined)
       await roost.accounts.removeDevice({ name })
       await roost.change(roost.account?.user ?? '', {})
     })
@@ -125,18 +100,14 @@ export function Devices(): ReactNode {
           />
         ))}
       </ul>
-      <ul className="rows">
-        <Row icon="plus" name={words.linkDevice} href={roomAddress('link')} />
-      </ul>
+      <ul className="rows">{!IS_ELEMENT && <Row icon="plus" name={words.linkDevice} href={roomAddress('link')} />}</ul>
       {removing && (
         <Question
           title={words.removeDevice(removing)}
           text={words.removeDeviceHint}
           onClose={() => setRemoving(undefined)}
-          answers={[
-            { text: words.remove, isBad: true, onPress: () => remove(removing) },
-            { text: words.keep, onPress: () => setRemoving(undefined) },
-          ]}
+          answers={[{ text: words.remove, isBad: true, onPress: () => remove(removing) }]}
+          no={words.keep}
         />
       )}
     </Room>
@@ -163,9 +134,9 @@ export function LinkDevice(): ReactNode {
         <Qr text={code && linkAddress(user, code)} label={words.qrCode} />
         <p>{words.linkByHand}</p>
         <p>
-          <bdi className="num">{spaced(user)}</bdi>
+          <bdi className="num">{spaced(user) || user}</bdi>
         </p>
-        <span className="code">{code.replace(/(.{4})(?=.)/g, '$1 ')}</span>
+        <span className="code" dir="ltr">{code.replace(/(.{4})(?=.)/g, '$1 ')}</span>
       </div>
     </Room>
   )
@@ -210,10 +181,7 @@ export function Lock(): ReactNode {
 export function Blocked(): ReactNode {
   const roost = useRoost()
   const work = useWork()
-  const users = useStored('blocked', async (roost) => {
-    const { users } = await roost.accounts.listBlocked({})
-    return Promise.all(users.map(async (user) => ({ user, person: (await roost.chat(user)).person })))
-  })
+  const users = useStored('blocked', async (roost) => (await roost.accounts.listBlocked({})).users)
   const unblock = (user: string): void =>
     work.run(async () => {
       await roost.accounts.setBlocked({ user, blocked: false })
@@ -224,11 +192,10 @@ export function Blocked(): ReactNode {
       <Failure text={work.error} />
       {users?.length === 0 && <p className="lead">{words.nobodyBlocked}</p>}
       <ul className="rows">
-        {users?.map(({ user, person }) => (
-          <Row
+        {users?.map((user) => (
+          <PersonRow
             key={user}
-            face={<Face id={user} person={person} />}
-            name={nameOf(user, person)}
+            id={user}
             end={
               <button type="button" className="as-link" onClick={() => unblock(user)}>
                 {words.unblock}

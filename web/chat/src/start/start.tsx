@@ -1,14 +1,14 @@
 /** The first minutes: is there another device, which number, and its PIN. */
 
-import { type FormEvent, type ReactNode, useState } from 'react'
+import { type FormEvent, type ReactNode, useEffect, useId, useMemo, useState } from 'react'
 import { Code, type PinRequest, Refusal } from 'roost-client'
 import { Brand, Icon } from '../parts/icon'
-import { spaced } from '../names'
+import { browserName, spaced } from '../names'
 import { Failure, Field, useWork } from '../parts/room'
-import { go, linkOffered } from '../place'
+import { goInstead, linkOffered } from '../place'
 import { useRoost } from '../roost'
 import { words } from '../words'
-import { COUNTRIES, countryHere, international } from './countries'
+import { countries, countryHere } from './countries'
 
 type Step =
   | { is: 'first' }
@@ -17,7 +17,7 @@ type Step =
   | { is: 'link' }
 
 export function Start(): ReactNode {
-  const [step, setStep] = useState<Step>({ is: linkOffered() ? 'link' : 'first' })
+  const [step, setStep] = useStep()
   return (
     <div className="start">
       <header className="view">
@@ -37,6 +37,22 @@ export function Start(): ReactNode {
       </main>
     </div>
   )
+}
+
+/** The step is kept in the browser's history: the back button works, and a phone may reload the page while its owner reads the PIN. */
+function useStep(): [Step, (step: Step) => void] {
+  const kept = (): Step => (history.state as { step?: Step } | null)?.step ?? { is: linkOffered() ? 'link' : 'first' }
+  const [step, setStep] = useState(kept)
+  useEffect(() => {
+    const follow = (): void => setStep(kept())
+    addEventListener('popstate', follow)
+    return () => removeEventListener('popstate', follow)
+  }, [])
+  const next = (step: Step): void => {
+    history.pushState({ step }, '')
+    setStep(step)
+  }
+  return [step, next]
 }
 
 function First({ onChoose }: { onChoose: (step: Step) => void }): ReactNode {
@@ -75,42 +91,43 @@ function Back({ to, onNext }: { to: Step; onNext: (step: Step) => void }): React
   )
 }
 
-/** A phone number as people write it, with the country that it belongs to. */
-function NumberField({ start = '', onChange }: { start?: string; onChange: (number: string) => void }): ReactNode {
-  const [country, setCountry] = useState(countryHere())
-  const [text, setText] = useState(start)
-  const change = (country: string, text: string): void => {
-    setCountry(country)
-    setText(text)
-    onChange(international(text, country))
-  }
-  const countries = (
-    <select aria-label={words.country} value={country} onChange={(event) => change(event.target.value, text)}>
-      {COUNTRIES.map(([id, code]) => (
-        <option key={id} value={id}>
-          {id} +{code}
-        </option>
-      ))}
-    </select>
+const NUMBER = { type: 'tel', dir: 'ltr', autoComplete: 'tel', autoFocus: true, required: true }
+
+function Country({ value, onChange }: { value: string; onChange: (country: string) => void }): ReactNode {
+  const id = useId()
+  const all = useMemo(countries, [])
+  return (
+    <div className="entry">
+      <label htmlFor={id}>{words.country}</label>
+      <span>
+        <select id={id} value={value} onChange={(event) => onChange(event.target.value)}>
+          {all.map(({ id, name }) => (
+            <option key={id} value={id}>
+              {name}
+            </option>
+          ))}
+        </select>
+      </span>
+    </div>
   )
-  const input = { type: 'tel', autoComplete: 'tel', autoFocus: true, required: true }
-  return <Field label={words.phoneNumber} value={text} before={countries} input={input} onChange={(text) => change(country, text)} />
 }
 
 function PhoneNumber({ onNext }: { onNext: (step: Step) => void }): ReactNode {
   const roost = useRoost()
   const work = useWork()
   const [phone, setPhone] = useState('')
+  const [country, setCountry] = useState(countryHere)
   const submit = (event: FormEvent): void => {
     event.preventDefault()
-    work.run(async () => onNext({ is: 'pin', request: await roost.requestPin(phone), hasLock: false }))
+    work.run(async () => onNext({ is: 'pin', request: await roost.requestPin(phone, country), hasLock: false }))
   }
   return (
     <>
       <h1>{words.yourNumber}</h1>
       <p className="lead">{words.yourNumberHint}</p>
       <form className="fields" onSubmit={submit}>
-        <NumberField onChange={setPhone} />
+        <Country value={country} onChange={setCountry} />
+        <Field label={words.phoneNumber} value={phone} onChange={setPhone} input={NUMBER} />
         <Failure text={work.error} />
         <p className="warn">
           <Icon name="info" />
@@ -185,8 +202,8 @@ function LinkHere({ onNext }: { onNext: (step: Step) => void }): ReactNode {
     event.preventDefault()
     const typed = code.replace(/[^a-z0-9]/gi, '').toUpperCase()
     work.run(async () => {
-      await roost.link(phone, typed, deviceName())
-      go('')
+      await roost.link(`+${phone.replace(/\D/g, '')}`, typed, deviceName())
+      if (offered) goInstead('#')
     })
   }
   const input = { autoComplete: 'off', spellCheck: false, required: true, placeholder: words.codeHint }
@@ -195,7 +212,7 @@ function LinkHere({ onNext }: { onNext: (step: Step) => void }): ReactNode {
       <h1>{words.linkHere}</h1>
       <p className="lead">{offered ? words.linkOffered : words.linkHereHint}</p>
       <form className="fields" onSubmit={submit}>
-        <NumberField start={offered?.user} onChange={setPhone} />
+        <Field label={words.numberShown} value={phone} onChange={setPhone} input={NUMBER} />
         <Field label={words.code} kind="code" value={code} onChange={setCode} input={input} />
         <Failure text={work.error} />
         <button className="button go wide" disabled={work.isBusy}>
@@ -207,11 +224,7 @@ function LinkHere({ onNext }: { onNext: (step: Step) => void }): ReactNode {
   )
 }
 
-/** A name by which people know this browser again. It ends with a number, because each device of an account has its own name. */
+/** It ends with a number, because each device of an account has its own name. */
 function deviceName(): string {
-  const agent = navigator.userAgent
-  const browser = ['Firefox', 'Edg', 'Chrome', 'Safari'].find((name) => agent.includes(name)) ?? 'Browser'
-  const system = ['Android', 'iPhone', 'iPad', 'Windows', 'Mac', 'Linux'].find((name) => agent.includes(name))
-  const number = Math.floor(Math.random() * 900) + 100
-  return [browser.replace('Edg', 'Edge'), system, number].filter(Boolean).join('-')
+  return `${browserName()}-${Math.floor(Math.random() * 900) + 100}`
 }

@@ -1,7 +1,7 @@
 /** Files that are about to be sent: they wait above the text, which becomes their caption. */
 
 import { type ReactNode, useCallback, useState } from 'react'
-import { pictureOf } from 'roost-client'
+import { type Picture, pictureOf } from 'roost-client'
 import { Tool } from '../parts/icon'
 import { sizeOf, words } from '../words'
 import { kindOf } from './file'
@@ -13,7 +13,7 @@ export interface Attached {
   bytes: number
   /** Only for pictures. */
   address?: string
-  ready: Promise<{ content: Blob; preview?: Uint8Array }>
+  ready: Promise<Partial<Picture> & { content: Blob }>
 }
 
 let keys = 0

@@ -1,17 +1,20 @@
-/** One message, and what people can do with it. */
+/** One message. */
 
-import { type ReactNode, useEffect, useRef, useState } from 'react'
+import { type KeyboardEvent, type ReactNode, type TouchEvent, useEffect, useRef, useState } from 'react'
 import { isPicture, type MessageEntry } from 'roost-client'
+import { useAddress } from '../parts/address'
 import { hueOf, Tick, useName } from '../parts/face'
 import { Icon, Tool } from '../parts/icon'
 import { wordsOf, wordsOfUpload } from '../parts/refusal'
-import { chatAddress, forwardAddress, go } from '../place'
+import { Question } from '../parts/room'
+import { chatAddress, go, readersAddress } from '../place'
 import { useRoost } from '../roost'
 import { timeOf, words } from '../words'
-import { FileBody, usePreview } from './file'
+import { FileBody } from './file'
+import { linked } from './links'
+import { Menu } from './menu'
 import type { Task } from './talk'
 
-const MOODS = ['👍', '❤️', '😂', '😮', '😢', '🙏']
 /** A message that has no tick yet is an outline. Not at once, or each message would flicker. */
 const OUTLINE_AFTER_MS = 1_000
 const LONG_PRESS_MS = 450
@@ -27,6 +30,7 @@ export function Bubble(props: {
   const { message, name, hasAuthor, isWanted, onTask } = props
   const { content, isMine, sent, reactions, reply } = message
   const [menu, setMenu] = useState(false)
+  const [isDeleting, setDeleting] = useState(false)
   const press = useRef<ReturnType<typeof setTimeout>>(undefined)
   const isGone = content.is === 'deleted' || content.is === 'withdrawn'
   const waits = useWaits(message)
@@ -35,13 +39,24 @@ export function Bubble(props: {
   const isPhoto = content.is === 'file' && isPicture(content.file)
   const isEmpty = isGone || (content.is === 'file' && content.file.isGone)
   const kind = ['bubble', waits && 'waits', isEmpty && 'empty', isPhoto && 'photo', isPhoto && !content.text && 'bare']
-  const touch = {
-    onTouchStart: () => (press.current = setTimeout(() => setMenu(true), LONG_PRESS_MS)),
+  const events = {
+    onKeyDown: (event: KeyboardEvent) => {
+      if (event.key !== 'Enter' || event.target !== event.currentTarget) return
+      event.preventDefault()
+      setMenu(true)
+    },
+    onTouchStart: (event: TouchEvent) => {
+      if (!isInDialog(event)) press.current = setTimeout(() => setMenu(true), LONG_PRESS_MS)
+    },
     onTouchMove: () => clearTimeout(press.current),
-    onTouchEnd: () => clearTimeout(press.current),
+    onTouchEnd: (event: TouchEvent) => {
+      clearTimeout(press.current)
+      // The finger that has opened the menu must not close it.
+      if (menu && !isInDialog(event) && event.cancelable) event.preventDefault()
+    },
   }
   return (
-    <li data-order={message.order} aria-current={isWanted || undefined} {...(isGone ? {} : touch)}>
+    <li data-order={message.order} tabIndex={-1} aria-current={isWanted || undefined} {...(isGone ? {} : events)}>
       <div className={kind.filter(Boolean).join(' ')}>
         {hasAuthor && <By id={message.author} />}
         {reply && <Quote chat={message.chat} reply={reply} />}
@@ -55,16 +70,19 @@ export function Bubble(props: {
       </div>
       {!isGone && (
         <span className="acts">
-          <Tool icon="smile" label={words.react} onPress={() => setMenu(true)} />
-          {message.place && <Tool icon="reply" label={words.reply} flips onPress={() => onTask({ is: 'reply', message })} />}
-          <Tool icon="more" label={words.more} onPress={() => setMenu(true)} />
+          <Tool icon="smile" label={words.react} isForMouse onPress={() => setMenu(true)} />
+          {message.place && <Tool icon="reply" label={words.reply} flips isForMouse onPress={() => onTask({ is: 'reply', message })} />}
+          <Tool icon="more" label={words.more} isForMouse onPress={() => setMenu(true)} />
         </span>
       )}
       <Fault message={message} name={name} onTask={onTask} />
-      {menu && <Menu message={message} onTask={onTask} onClose={() => setMenu(false)} />}
+      {menu && <Menu message={message} onTask={onTask} onDelete={() => setDeleting(true)} onClose={() => setMenu(false)} />}
+      {isDeleting && <Deletion message={message} onClose={() => setDeleting(false)} />}
     </li>
   )
 }
+
+const isInDialog = ({ target }: TouchEvent): boolean => (target as Element).closest('dialog') !== null
 
 function useWaits({ sent, atMs }: MessageEntry): boolean {
   const isOpen = sent?.is === 'queued'
@@ -79,7 +97,7 @@ function useWaits({ sent, atMs }: MessageEntry): boolean {
 
 function By({ id }: { id: string }): ReactNode {
   return (
-    <span className="by" dir="auto" style={{ '--hue': hueOf(id) } as object}>
+    <span className="by one" dir="auto" style={{ '--hue': hueOf(id) } as object}>
       {useName(id)}
     </span>
   )
@@ -88,7 +106,7 @@ function By({ id }: { id: string }): ReactNode {
 function Quote({ chat, reply }: { chat: string; reply: NonNullable<MessageEntry['reply']> }): ReactNode {
   const name = useName(reply.author)
   const me = useRoost().account?.user
-  const preview = usePreview(reply.preview)
+  const preview = useAddress(reply.preview)
   return (
     <button
       type="button"
@@ -131,23 +149,10 @@ function Body({ message, isLate, children }: { message: MessageEntry; isLate: bo
         </FileBody>
       )
     case 'change':
+    case 'account':
+    case 'gap':
       return null
   }
-}
-
-const LINK = /(https?:\/\/[^\s<>"]+[^\s<>".,;:!?)'])/
-
-/** The text with its links. */
-function linked(text: string): ReactNode {
-  return text.split(LINK).map((part, at) =>
-    at % 2 === 0 ? (
-      part
-    ) : (
-      <a key={at} href={part} target="_blank" rel="noreferrer noopener">
-        {part.replace(/^https?:\/\//, '')}
-      </a>
-    ),
-  )
 }
 
 function Likes({ message, reactions }: { message: MessageEntry; reactions: Record<string, string> }): ReactNode {
@@ -185,6 +190,19 @@ function Fault({ message, name, onTask }: { message: MessageEntry; name: string;
       </p>
     )
   }
+  if (message.notDeliveredTo?.length) {
+    return (
+      <p className="failed">
+        <span>
+          <Icon name="alert" />
+          {words.notDeliveredTo(message.notDeliveredTo.length)}
+        </span>
+        <button type="button" onClick={() => go(readersAddress(message.chat, message.order))}>
+          {words.readers}
+        </button>
+      </p>
+    )
+  }
   if (sent?.is !== 'refused' && sent?.is !== 'expired') return null
   const reasonOf = content.is === 'file' && !content.file.id ? wordsOfUpload : wordsOf
   const why = sent.is === 'refused' ? words.notSent(reasonOf(sent.code)) : words.expired(name)
@@ -199,58 +217,16 @@ function Fault({ message, name, onTask }: { message: MessageEntry; name: string;
           {words.tryAgain}
         </button>
         <button type="button" onClick={() => void roost.remove(message)}>
-          {words.deleteHere}
+          {words.delete}
         </button>
       </span>
     </p>
   )
 }
 
-function Menu({ message, onTask, onClose }: { message: MessageEntry; onTask: (task: Task) => void; onClose: () => void }): ReactNode {
+function Deletion({ message, onClose }: { message: MessageEntry; onClose: () => void }): ReactNode {
   const roost = useRoost()
-  const dialog = useRef<HTMLDialogElement>(null)
-  useEffect(() => dialog.current?.showModal(), [])
-  const { chat, content, isMine, place } = message
-  const text = 'text' in content ? content.text : ''
-  const canForward = content.is === 'text' || (content.is === 'file' && content.file.isHere)
-  const item = (icon: string, name: string, act: () => void, isBad = false): ReactNode => (
-    <li>
-      <button
-        type="button"
-        className={isBad ? 'row bad' : 'row'}
-        onClick={() => {
-          dialog.current?.close()
-          act()
-        }}
-      >
-        <Icon name={icon} />
-        <span>{name}</span>
-      </button>
-    </li>
-  )
-  const react = (emoji: string): void => {
-    dialog.current?.close()
-    void roost.send(chat, { is: 'reaction', emoji, to: message })
-  }
-  return (
-    <dialog ref={dialog} className="press" aria-label={words.message} onClose={onClose} onClick={(event) => event.target === dialog.current && dialog.current.close()}>
-      {place && (
-        <div className="moods">
-          {MOODS.map((emoji) => (
-            <button key={emoji} type="button" className="tool" onClick={() => react(emoji)}>
-              {emoji}
-            </button>
-          ))}
-        </div>
-      )}
-      <ul className="menu">
-        {place && item('reply', words.reply, () => onTask({ is: 'reply', message }))}
-        {canForward && item('share', words.forward, () => go(forwardAddress(chat, message.order)))}
-        {text && item('copy', words.copy, () => void navigator.clipboard.writeText(text))}
-        {place && isMine && content.is === 'text' && item('pencil', words.edit, () => onTask({ is: 'edit', message }))}
-        {place && isMine && item('bin', words.deleteForAll, () => void roost.send(chat, { is: 'deletion', of: message }), true)}
-        {!(place && isMine) && item('bin', words.deleteHere, () => void roost.remove(message), true)}
-      </ul>
-    </dialog>
-  )
+  const here = { text: words.deleteHere, isBad: true, onPress: () => void roost.remove(message) }
+  const all = { text: words.deleteForAll, isBad: true, onPress: () => void roost.send(message.chat, { is: 'deletion', of: message }) }
+  return <Question title={words.deleteQuestion} answers={message.isMine && message.place ? [all, here] : [here]} onClose={onClose} />
 }

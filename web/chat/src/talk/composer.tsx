@@ -1,19 +1,27 @@
 /** The field to write in. A draft is kept in the store, so that it is there after a reload. */
 
-import { type ClipboardEvent, type FormEvent, type KeyboardEvent, type ReactNode, useEffect, useRef, useState } from 'react'
-import { type ChatEntry, textOf } from 'roost-client'
+import { type ClipboardEvent, type FormEvent, type KeyboardEvent, type ReactNode, useCallback, useEffect, useRef, useState } from 'react'
+import { flushSync } from 'react-dom'
+import { type ChatEntry, type Roost, textOf } from 'roost-client'
 import { useName } from '../parts/face'
 import { Tool } from '../parts/icon'
 import { Failure } from '../parts/room'
 import { useRoost } from '../roost'
 import { words } from '../words'
-import { type AttachedFiles, Shelf } from './attached'
+import { type Attached, type AttachedFiles, Shelf } from './attached'
 import { EmojiButton } from './emoji'
 import type { Task } from './talk'
 
 /** How long after the last letter a draft is stored, and others are told that the person has stopped writing. */
 const PAUSE_MS = 500
 const STOPS_MS = 5_000
+
+/** What the person has sent with one press. */
+interface Written {
+  text: string
+  files: Attached[]
+  task?: Task
+}
 
 export function Composer(props: {
   chat: ChatEntry
@@ -24,12 +32,13 @@ export function Composer(props: {
 }): ReactNode {
   const { chat, name, attached, task, onDone } = props
   const roost = useRoost()
-  const [text, setText] = useState(chat.draft ?? '')
+  const [text, setText] = useState(task?.is === 'edit' ? textOf(task.message.content) : (chat.draft ?? ''))
   const [error, setError] = useState('')
   const field = useRef<HTMLTextAreaElement>(null)
-  const isSending = useRef(false)
-  const storing = useRef<ReturnType<typeof setTimeout>>(undefined)
-  const stopping = useRef<ReturnType<typeof setTimeout>>(undefined)
+  // A text leaves the field when it is stored, so that it is always in one of the two places. People may write and send on meanwhile.
+  const storing = useRef<Written[]>([])
+  const keepDraft = useDraft(chat.id)
+  const tellTyping = useTellTyping(chat.id)
   const isMouse = !matchMedia('(pointer: coarse)').matches
 
   const hasFiles = attached.files.length > 0 && task?.is !== 'edit'
@@ -39,64 +48,47 @@ export function Composer(props: {
     if (hasFiles && isMouse) field.current?.focus()
   }, [hasFiles, isMouse])
   useEffect(() => {
-    if (task?.is === 'edit') setText(textOf(task.message.content))
-    if (task || isMouse) field.current?.focus()
+    // The element does not take the focus from a page that has just opened.
+    if (task || (isMouse && (!IS_ELEMENT || navigator.userActivation.isActive))) field.current?.focus()
   }, [task, isMouse])
+  useEffect(() => field.current?.setSelectionRange(text.length, text.length), [])
 
-  const stopTyping = (): void => {
-    if (stopping.current === undefined) return
-    clearTimeout(stopping.current)
-    stopping.current = undefined
-    roost.typing(chat.id, false)
-  }
+  const unsent = (text: string): string => storing.current.reduce((rest, written) => without(rest, written.text), text)
   const change = (text: string): void => {
     setText(text)
-    clearTimeout(storing.current)
-    if (task?.is !== 'edit') {
-      storing.current = setTimeout(() => void roost.change(chat.id, { draft: text || undefined }), PAUSE_MS)
-    }
-    if (stopping.current === undefined) roost.typing(chat.id, true)
-    clearTimeout(stopping.current)
-    stopping.current = setTimeout(stopTyping, STOPS_MS)
+    if (task?.is !== 'edit') keepDraft(unsent(text))
+    tellTyping(text !== '')
   }
-  /** Stores what is to be sent. The text belongs to the last file. */
-  const store = async (body: string): Promise<void> => {
-    if (task?.is === 'edit') return roost.send(chat.id, { is: 'edit', text: body, of: task.message })
-    const replyTo = task?.message
-    if (!hasFiles) return roost.send(chat.id, { is: 'text', text: body, replyTo })
-    for (const [at, file] of attached.files.entries()) {
-      const isLast = at === attached.files.length - 1
-      const { content, preview } = await file.ready
-      const about = at === 0 ? replyTo : undefined
-      await roost.send(chat.id, { is: 'file', content, preview, name: file.name, text: isLast ? body : '', replyTo: about })
-      attached.remove([file])
+  const storeAll = async (): Promise<void> => {
+    for (const written of storing.current) {
+      await store(roost, chat.id, written, attached.remove)
+      // At once: a key that is pressed before the next drawing would bring the old text back.
+      flushSync(() => setText((now) => without(now, written.text)))
+      written.text = ''
+      if (written.task) onDone()
     }
   }
   const submit = (event?: FormEvent): void => {
     event?.preventDefault()
-    if (!isReady || isSending.current) return
-    clearTimeout(storing.current)
-    stopTyping()
+    const isFirst = storing.current.length === 0
+    const files = hasFiles ? attached.files.filter((file) => !storing.current.some(({ files }) => files.includes(file))) : []
+    const written = { text: unsent(text), files, task: isFirst ? task : undefined }
+    if (!written.text.trim() && files.length === 0) return
+    storing.current.push(written)
+    keepDraft(undefined)
+    tellTyping(false)
     field.current?.focus()
-    // The text leaves the field when it is stored, so that it is always in one of the two places. People may write on meanwhile.
-    isSending.current = true
+    if (!isFirst) return
     setError('')
-    store(text.trim())
-      .then(() => {
-        setText((now) => (now.startsWith(text) ? now.slice(text.length) : now))
-        onDone()
-      })
+    storeAll()
       .catch((error: unknown) => {
         console.error(error)
         setError(hasFiles ? words.noRoomForFile : words.storageFull)
       })
-      .finally(() => (isSending.current = false))
+      .finally(() => (storing.current = []))
   }
   const onKey = (event: KeyboardEvent): void => {
-    if (event.key === 'Escape' && task) {
-      setText('')
-      onDone()
-    }
+    if (event.key === 'Escape') onDone()
     // On phones, the key begins a new line.
     if (event.key === 'Enter' && !event.shiftKey && !event.nativeEvent.isComposing && isMouse) {
       event.preventDefault()
@@ -147,6 +139,58 @@ export function Composer(props: {
       <Tool icon="send" type="submit" kind={isReady ? 'go' : ''} label={task?.is === 'edit' ? words.saveEdit : words.send} isDisabled={!isReady} />
     </form>
   )
+}
+
+const without = (text: string, begin: string): string => (text.startsWith(begin) ? text.slice(begin.length) : text)
+
+/** Stores what is to be sent. The text belongs to the last file. */
+async function store(roost: Roost, chat: string, { text, files, task }: Written, onStored: (files: Attached[]) => void): Promise<void> {
+  if (task?.is === 'edit') return roost.send(chat, { is: 'edit', text: text.trim(), of: task.message })
+  if (files.length === 0) return roost.send(chat, { is: 'text', text: text.trim(), replyTo: task?.message })
+  for (const file of files) {
+    const caption = file === files.at(-1) ? text.trim() : ''
+    const replyTo = file === files[0] ? task?.message : undefined
+    await roost.send(chat, { is: 'file', ...(await file.ready), name: file.name, text: caption, replyTo })
+    onStored([file])
+  }
+}
+
+/** Returns the function that notes a draft. It is stored after a pause, or when the person leaves. `undefined`: there is nothing to store. */
+function useDraft(chat: string): (text: string | undefined) => void {
+  const roost = useRoost()
+  const noted = useRef<string>(undefined)
+  const timer = useRef<ReturnType<typeof setTimeout>>(undefined)
+  const store = useCallback(() => {
+    if (noted.current !== undefined) void roost.change(chat, { draft: noted.current || undefined })
+    noted.current = undefined
+  }, [roost, chat])
+  useEffect(() => {
+    document.addEventListener('visibilitychange', store)
+    return () => {
+      document.removeEventListener('visibilitychange', store)
+      store()
+    }
+  }, [store])
+  return (text) => {
+    noted.current = text
+    clearTimeout(timer.current)
+    timer.current = setTimeout(store, PAUSE_MS)
+  }
+}
+
+/** Returns the function that tells others whether the person writes. They forget it, so it is repeated while the person goes on. */
+function useTellTyping(chat: string): (isTyping: boolean) => void {
+  const roost = useRoost()
+  const toldAtMs = useRef(0)
+  const timer = useRef<ReturnType<typeof setTimeout>>(undefined)
+  return function tell(isTyping) {
+    clearTimeout(timer.current)
+    if (isTyping) timer.current = setTimeout(() => tell(false), STOPS_MS)
+    const isNews = isTyping ? Date.now() - toldAtMs.current > STOPS_MS : toldAtMs.current > 0
+    if (!isNews) return
+    toldAtMs.current = isTyping ? Date.now() : 0
+    roost.typing(chat, isTyping)
+  }
 }
 
 /** A button that opens the device's files, or its camera. */

@@ -16,7 +16,7 @@ export function EmojiButton({ onChoose }: { onChoose: (emoji: string) => void })
   useEffect(() => {
     if (!isOpen) return
     const close = (event: Event): void => {
-      if (!place.current?.contains(event.target as Node)) setOpen(false)
+      if (!event.composedPath().some((each) => each === place.current)) setOpen(false)
     }
     addEventListener('pointerdown', close)
     return () => removeEventListener('pointerdown', close)

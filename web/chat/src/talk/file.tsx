@@ -2,10 +2,12 @@
 
 import { lazy, type ReactNode, Suspense, useEffect, useState } from 'react'
 import { type FileInfo, isPicture, type MessageEntry } from 'roost-client'
+import { useAddress } from '../parts/address'
 import { Icon } from '../parts/icon'
 import { useRoost } from '../roost'
 import { doneOf, sizeOf, words } from '../words'
 import { boxOf } from './box'
+import { linked } from './links'
 
 const Viewer = lazy(() => import('./viewer'))
 
@@ -29,20 +31,6 @@ export function useContent({ chat, order, content }: MessageEntry): string | und
     }
   }, [roost, chat, order, isHere])
   return isHere ? address : undefined
-}
-
-/** The address of a message's preview. */
-export function usePreview(preview: Uint8Array | undefined): string | undefined {
-  const [address, setAddress] = useState<string>()
-  // A message is read again after each change, with the same preview.
-  const key = preview && `${preview.length} ${preview.at(-9)} ${preview.at(-5)}`
-  useEffect(() => {
-    if (!preview) return
-    const made = URL.createObjectURL(new Blob([preview as BlobPart], { type: 'image/jpeg' }))
-    setAddress(made)
-    return () => URL.revokeObjectURL(made)
-  }, [key])
-  return preview && address
 }
 
 /** How much of a file has been moved, from 0 to 1, while it moves. */
@@ -79,7 +67,7 @@ interface BodyProps {
 function PictureBody({ message, file, text, isLate, children }: BodyProps): ReactNode {
   const roost = useRoost()
   const picture = useContent(message)
-  const preview = usePreview(file.preview)
+  const preview = useAddress(file.preview)
   const done = useProgress(message)
   const [isOpen, setOpen] = useState(false)
   const [isAsked, setAsked] = useState(false)
@@ -93,7 +81,7 @@ function PictureBody({ message, file, text, isLate, children }: BodyProps): Reac
   const shown = picture ?? preview
   return (
     <>
-      <div className={leaves && isLate ? 'shot rises' : 'shot'} style={boxOf(file.preview)}>
+      <div className={leaves && isLate ? 'shot rises' : 'shot'} style={boxOf(file)}>
         {shown && <img src={shown} alt={text || words.photo} className={picture ? '' : 'vague'} decoding="async" draggable={false} />}
         {picture && <button type="button" className="open" aria-label={label} onClick={() => setOpen(true)} />}
         {leaves && isLate && <Ring done={done ?? 0} label={words.cancelFile(words.photo)} onPress={() => void roost.remove(message)} />}
@@ -113,7 +101,7 @@ function PictureBody({ message, file, text, isLate, children }: BodyProps): Reac
       </div>
       {text && (
         <p dir="auto">
-          {text}
+          {linked(text)}
           {children}
         </p>
       )}
@@ -134,7 +122,7 @@ function OtherBody({ message, file, text, children }: BodyProps): ReactNode {
   const leaves = isLeaving(message, file)
   const isHere = content !== undefined
   const comes = isAsked && !isHere && !file.isGone
-  // Who has asked for a file wants to have it.
+  // A file that the person has asked for is saved when it is here.
   useEffect(() => {
     if (!isAsked || !content) return
     setAsked(false)
@@ -176,7 +164,7 @@ function OtherBody({ message, file, text, children }: BodyProps): ReactNode {
       </div>
       {text && (
         <p dir="auto">
-          {text}
+          {linked(text)}
           {children}
         </p>
       )}
@@ -186,7 +174,7 @@ function OtherBody({ message, file, text, children }: BodyProps): ReactNode {
 
 function Ring({ done, label, onPress }: { done: number; label?: string; onPress?: () => void }): ReactNode {
   const style = { '--done': Math.max(0.04, done) } as object
-  if (!label) return <span className="ring" role="progressbar" aria-valuenow={Math.round(done * 100)} style={style} />
+  if (!label) return <span className="ring" role="progressbar" aria-label={words.file} aria-valuenow={Math.round(done * 100)} style={style} />
   return (
     <button type="button" className="ring" style={style} aria-label={label} title={words.cancel} onClick={onPress}>
       <Icon name="close" />

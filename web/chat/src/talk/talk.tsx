@@ -1,13 +1,16 @@
 /** One chat: its messages, and the field to write in. */
 
-import { type DragEvent, type ReactNode, useEffect, useState } from 'react'
-import { type ChatEntry, isGroup, type MessageEntry } from 'roost-client'
+import { type DragEvent, type ReactNode, use, useEffect, useState } from 'react'
+import { type ChatEntry, isAppUser, isGroup, type MessageEntry, ROOST_CHAT } from 'roost-client'
+import { Notes } from '../chats/notes'
 import { nameOf, shortNameOf, spaced } from '../names'
+import { closeNotifications } from '../notices'
 import { Face } from '../parts/face'
-import { Icon, Tool } from '../parts/icon'
-import { aboutAddress, go } from '../place'
+import { Back, Icon, Tool } from '../parts/icon'
+import { Failure, useWork } from '../parts/room'
+import { aboutAddress, go, goBack } from '../place'
 import { useSeen } from '../presence'
-import { useChat, useRoost, useStored } from '../roost'
+import { OnScreen, useChat, useMembers, useRoost } from '../roost'
 import { words } from '../words'
 import { type AttachedFiles, useAttached } from './attached'
 import { Composer } from './composer'
@@ -32,14 +35,12 @@ export function Talk({ chat, at, typing }: { chat: string; at?: number; typing?:
   const name = nameOf(chat, entry?.person)
   const short = shortNameOf(chat, entry?.person)
   const attached = useAttached()
-  const canWrite = entry !== undefined && !entry.hasLeft && !entry.isAsking
+  const canWrite = entry !== undefined && !entry.hasLeft && !entry.isAsking && chat !== ROOST_CHAT
   const drop = useDrop(attached, canWrite)
   return (
     <section className="talk" aria-label={name} {...drop.events}>
       <header className="top">
-        <a className="tool back" href="#" aria-label={words.backToChats}>
-          <Icon name="back" flips />
-        </a>
+        <Back to="#" kind="back" label={words.backToChats} />
         <div className="who">
           <Face id={chat} person={entry?.person} />
           <div>
@@ -48,13 +49,14 @@ export function Talk({ chat, at, typing }: { chat: string; at?: number; typing?:
                 {name}
               </button>
             </h1>
-            <small className={typing ? 'one now' : 'one'}>{typing ? words.isTyping : <Below chat={chat} name={name} maySee={entry?.person?.sees ?? false} />}</small>
+            <small className={typing ? 'one now' : 'one'}>{entry && <Below chat={entry} isTyping={typing !== undefined} />}</small>
           </div>
         </div>
         <span className="tools">
-          <Tool icon="more" label={words.more} onPress={() => go(aboutAddress(chat))} />
+          <Tool icon="more" label={isGroup(chat) ? words.aboutGroup : words.aboutChat} onPress={() => go(aboutAddress(chat))} />
         </span>
       </header>
+      <Notes />
       {entry && since && (
         <Thread chat={entry} name={short} since={since} isTyping={typing !== undefined} at={at} onTask={setTask} />
       )}
@@ -63,7 +65,8 @@ export function Talk({ chat, at, typing }: { chat: string; at?: number; typing?:
       ) : entry?.isAsking ? (
         <Stranger chat={chat} />
       ) : (
-        entry && <Composer key={chat} chat={entry} name={short} attached={attached} task={task} onDone={() => setTask(undefined)} />
+        // An edit has a field of its own, so that the draft stays.
+        canWrite && <Composer key={task?.is === 'edit' ? task.message.order : 0} chat={entry} name={short} attached={attached} task={task} onDone={() => setTask(undefined)} />
       )}
       {drop.isOver && (
         <p className="drop">
@@ -100,11 +103,13 @@ function useDrop({ add }: AttachedFiles, canWrite: boolean): { isOver: boolean; 
 function useReading(entry: ChatEntry | undefined): void {
   const roost = useRoost()
   const chat = entry?.id
-  const isUnread = entry !== undefined && entry.unread > 0 && !entry.isAsking
+  const isUnread = entry !== undefined && entry.unread > 0 && !entry.isAsking && (!IS_ELEMENT || use(OnScreen))
   useEffect(() => {
     if (!chat || !isUnread) return
     const read = (): void => {
-      if (document.visibilityState === 'visible' && document.hasFocus()) void roost.markRead(chat)
+      if (document.hidden || !document.hasFocus()) return
+      void roost.markRead(chat)
+      void closeNotifications(chat)
     }
     read()
     addEventListener('focus', read)
@@ -113,32 +118,44 @@ function useReading(entry: ChatEntry | undefined): void {
 }
 
 /** The line below the name: whether the person is there, or the number, or the members of a group. */
-function Below({ chat, name, maySee }: { chat: string; name: string; maySee: boolean }): ReactNode {
-  const members = useStored(`members ${chat}`, async (roost) => {
-    if (!isGroup(chat) || roost.connection.is !== 'online') return ''
-    const { members } = await roost.accounts.getGroup({ group: chat }).catch(() => ({ members: [] }))
-    const others = members.filter(({ user }) => user !== roost.account?.user)
-    const names = await Promise.all(others.map(async ({ user }) => shortNameOf(user, (await roost.chat(user)).person)))
-    return members.length === 0 ? '' : [...names, words.andYou].join(', ')
-  })
-  const seen = useSeen(chat, maySee)
-  if (isGroup(chat)) return members
-  if (seen) return seen
-  return name.startsWith('+') ? words.notInContacts : <bdi>{spaced(chat)}</bdi>
+function Below({ chat: { id, person }, isTyping }: { chat: ChatEntry; isTyping: boolean }): ReactNode {
+  const me = useRoost().account?.user
+  const members = useMembers(id) ?? []
+  const seen = useSeen(id, person?.sees ?? false)
+  if (isTyping) return words.isTyping
+  if (id === ROOST_CHAT) return words.aboutAccount
+  if (isAppUser(id)) return seen
+  if (!isGroup(id)) return seen || (person?.name ? <bdi>{spaced(id)}</bdi> : words.notInContacts)
+  if (members.length > NAMES_MAX) return words.countPeople(members.length)
+  const others = members.filter(({ user }) => user !== me).map(({ user }) => <Member key={user} id={user} />)
+  return members.length > 0 && [...others, words.andYou]
+}
+
+/** A larger group shows how many members it has. */
+const NAMES_MAX = 8
+
+function Member({ id }: { id: string }): ReactNode {
+  return (
+    <>
+      <bdi>{shortNameOf(id, useChat(id)?.person)}</bdi>,{' '}
+    </>
+  )
 }
 
 function Stranger({ chat }: { chat: string }): ReactNode {
   const roost = useRoost()
+  const work = useWork()
   const block = async (): Promise<void> => {
     await roost.accounts.setBlocked({ user: chat, blocked: true })
     await roost.change(chat, { isArchived: true, isAsking: false })
-    go('')
+    goBack('#')
   }
   return (
     <div className="ask">
       <p>{words.stranger}</p>
+      <Failure text={work.error} />
       <div>
-        <button type="button" className="button bad" onClick={() => void block()}>
+        <button type="button" className="button bad" onClick={() => work.run(block)}>
           {words.block}
         </button>
         <button type="button" className="button go" onClick={() => void roost.change(chat, { isAsking: false })}>

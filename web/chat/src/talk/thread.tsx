@@ -3,13 +3,14 @@
  */
 
 import { type ReactNode, useEffect, useRef, useState } from 'react'
-import { type ChatEntry, isGroup, type MessageEntry } from 'roost-client'
-import { Face } from '../parts/face'
+import { type ChatEntry, isGroup, type MessageEntry, ROOST_CHAT, textOf } from 'roost-client'
+import { arrows } from '../parts/arrows'
+import { Face, useName } from '../parts/face'
 import { Tool, Wren } from '../parts/icon'
-import { useRoost, useStored } from '../roost'
+import { useChat } from '../roost'
 import { dayName, dayOf, words } from '../words'
 import { Bubble } from './bubble'
-import { changeText } from './change'
+import { isEvent, useEventText } from './event'
 import type { Task } from './talk'
 import { useWindow } from './window'
 
@@ -41,8 +42,8 @@ export function Thread(props: {
 }): ReactNode {
   const { chat, name, since, isTyping, at, onTask } = props
   const scroll = useRef<HTMLDivElement>(null)
-  const { messages, hasOlder, isAtEnd, goToEnd, onScroll } = useWindow(chat.id, since.count, scroll, at)
-  // Who writes wants to see it.
+  const { messages, hasOlder, isAtEnd, goToEnd, onScroll } = useWindow(chat.id, scroll, at ?? (since.count > 0 ? since.order : undefined))
+  // A message that the person has just written is shown.
   const written = chat.lastMessage?.isMine ? chat.last : undefined
   const before = useRef(written)
   useEffect(() => {
@@ -53,14 +54,14 @@ export function Thread(props: {
   const isNewest = last?.order === chat.last
   const waitsThere = isNewest && last?.isMine && last.sent?.is === 'accepted' && !isGroup(chat.id)
   return (
-    <div ref={scroll} className="scroll" tabIndex={0} role="region" aria-label={words.messages} onScroll={onScroll}>
+    <div ref={scroll} className="scroll" tabIndex={0} role="region" aria-label={words.messages} onScroll={onScroll} onKeyDown={arrows('[data-order]')}>
       <div className="thread">
         {!isAtEnd && (
           <div className="to-end">
             <Tool icon="next" label={words.toNewest} onPress={goToEnd} />
           </div>
         )}
-        {messages && !hasOlder && <p className="hint">{words.notEncrypted}</p>}
+        {messages && !hasOlder && !(IS_ELEMENT && chat.id === ROOST_CHAT) && <p className="hint">{chat.id === ROOST_CHAT ? words.roostChatHint : words.notEncrypted}</p>}
         {messages &&
           daysOf(messages, since).map(({ day, runs }) => (
             <section key={day}>
@@ -82,13 +83,13 @@ export function Thread(props: {
             </span>
           </div>
         )}
-        {isNewest && <Announcer message={last} name={name} />}
+        <Announcer message={chat.lastMessage} />
       </div>
     </div>
   )
 }
 
-/** Tells that the server keeps a message for somebody who is away. Not at once, or it would flicker with each message. */
+/** Tells that the server keeps a message for a person who is away. Not at once, or it would flicker with each message. */
 function SafeUntil({ name, sentAtMs }: { name: string; sentAtMs: number }): ReactNode {
   const [isShown, setShown] = useState(false)
   useEffect(() => {
@@ -99,17 +100,9 @@ function SafeUntil({ name, sentAtMs }: { name: string; sentAtMs: number }): Reac
     isShown && (
       <p className="roost">
         {words.safeUntil(name)}
-        <Perched />
+        <Wren hasPerch />
       </p>
     )
-  )
-}
-
-function Perched(): ReactNode {
-  return (
-    <svg aria-hidden="true">
-      <use href="#logo" />
-    </svg>
   )
 }
 
@@ -129,7 +122,14 @@ function RunOf(props: {
       {words.whileAway(count)}
     </p>
   )
-  if (first?.content.is === 'change') return [line, <Event key="event" message={first} />]
+  if (first && isEvent(first.content)) {
+    return (
+      <>
+        {line}
+        <Event message={first} />
+      </>
+    )
+  }
   const list = (
     <ul className={run.isMine ? 'run mine' : 'run'}>
       {run.messages.map((message, at) => (
@@ -154,27 +154,33 @@ function RunOf(props: {
 }
 
 function AuthorFace({ id }: { id: string }): ReactNode {
-  const chat = useStored(id, (roost) => roost.chat(id))
-  return <Face id={id} person={chat?.person} small />
+  return <Face id={id} person={useChat(id)?.person} small />
 }
 
 function Event({ message }: { message: MessageEntry }): ReactNode {
-  const text = useStored(`${message.chat} ${message.order}`, (roost) => changeText(roost, message))
-  return <p className="event">{text}</p>
-}
-
-/** Reads new messages of others to people who do not see them. Rows that scroll into view are not announced. */
-function Announcer({ message, name }: { message?: MessageEntry; name: string }): ReactNode {
-  const roost = useRoost()
-  const opened = useRef(message?.order)
-  const isNew = message && !message.isMine && message.order !== opened.current
-  const text = isNew && 'text' in message.content ? `${name}: ${message.content.text}` : ''
+  const isGap = message.content.is === 'gap'
   return (
-    <p className="hide" aria-live="polite" data-user={roost.account?.user}>
-      {text}
+    <p className={isGap ? 'gap' : 'event'} data-order={message.order} tabIndex={-1}>
+      <span>
+        {useEventText(message)}
+        {isGap && <small>{words.gapHint}</small>}
+      </span>
     </p>
   )
 }
+
+/** Reads new messages of others to people who do not see them. Rows that scroll into view are not announced. */
+function Announcer({ message }: { message?: MessageEntry }): ReactNode {
+  const opened = useRef(message?.order)
+  const isNew = message && !message.isMine && message.order !== opened.current && 'text' in message.content
+  return (
+    <p className="hide" aria-live="polite">
+      {isNew && <Announcement key={message.order} message={message} />}
+    </p>
+  )
+}
+
+const Announcement = ({ message }: { message: MessageEntry }): ReactNode => `${useName(message.author)}: ${textOf(message.content) || words.photo}`
 
 function daysOf(messages: MessageEntry[], since: { count: number; order: number }): Day[] {
   const days: Day[] = []
@@ -197,6 +203,5 @@ function daysOf(messages: MessageEntry[], since: { count: number; order: number 
 }
 
 function belongs(message: MessageEntry, last: MessageEntry): boolean {
-  const isChange = message.content.is === 'change' || last.content.is === 'change'
-  return !isChange && message.author === last.author && message.atMs - last.atMs < RUN_PAUSE_MS
+  return !isEvent(message.content) && !isEvent(last.content) && message.author === last.author && message.atMs - last.atMs < RUN_PAUSE_MS
 }

@@ -1,13 +1,14 @@
 /** The pictures of a chat, one at a time, over the whole window. */
 
 import { type KeyboardEvent, type ReactNode, useEffect, useRef, useState } from 'react'
-import { isPicture, type MessageEntry } from 'roost-client'
+import { isPicture, type MessageEntry, type Roost } from 'roost-client'
+import { useAddress } from '../parts/address'
 import { useName } from '../parts/face'
 import { Tool } from '../parts/icon'
 import { forwardAddress, go } from '../place'
 import { useRoost, useStored } from '../roost'
 import { dayName, timeOf, words } from '../words'
-import { save, useContent, usePreview } from './file'
+import { save, useContent } from './file'
 
 /** How many messages of the chat are searched for pictures. */
 const SEARCHED_MAX = 2_000
@@ -17,11 +18,12 @@ const previewOf = ({ content }: MessageEntry): Uint8Array | undefined => (conten
 export default function Viewer({ message, onClose }: { message: MessageEntry; onClose: () => void }): ReactNode {
   const dialog = useRef<HTMLDialogElement>(null)
   const [order, setOrder] = useState(message.order)
-  const found = useStored(`pictures ${message.chat}`, async (roost) => {
+  const search = async (roost: Roost): Promise<MessageEntry[]> => {
     const all = await roost.messages(message.chat, SEARCHED_MAX)
     return all.filter(({ content }) => content.is === 'file' && content.file.isHere && isPicture(content.file))
-  })
-  const pictures = found ?? [message]
+  }
+  const found = useStored(message.chat, search, () => false)
+  const pictures = found?.some(({ order }) => order === message.order) ? found : [message]
   const at = Math.max(0, pictures.findIndex((picture) => picture.order === order))
   const shown = pictures[at] ?? message
   useEffect(() => dialog.current?.showModal(), [])
@@ -31,6 +33,7 @@ export default function Viewer({ message, onClose }: { message: MessageEntry; on
   }
   const onKey = (event: KeyboardEvent): void => {
     const isRight = document.documentElement.dir === 'rtl' ? 'ArrowLeft' : 'ArrowRight'
+    event.stopPropagation()
     if (event.key === 'ArrowLeft' || event.key === 'ArrowRight') step(event.key === isRight ? 1 : -1)
   }
   return (
@@ -57,7 +60,7 @@ function Shown({ message, onClose }: { message: MessageEntry; onClose: () => voi
   const me = useRoost().account?.user
   const name = useName(message.author)
   const address = useContent(message)
-  const preview = usePreview(previewOf(message))
+  const preview = useAddress(previewOf(message))
   const { content, author, atMs, chat, order } = message
   const forward = (): void => {
     onClose()
@@ -88,7 +91,7 @@ function Shown({ message, onClose }: { message: MessageEntry; onClose: () => voi
 function Small(props: { message: MessageEntry; label: string; isCurrent: boolean; onPress: () => void }): ReactNode {
   const { message, label, isCurrent, onPress } = props
   const button = useRef<HTMLButtonElement>(null)
-  const preview = usePreview(previewOf(message))
+  const preview = useAddress(previewOf(message))
   useEffect(() => {
     if (isCurrent) button.current?.scrollIntoView({ block: 'nearest', inline: 'center' })
   }, [isCurrent])

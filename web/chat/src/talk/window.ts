@@ -28,10 +28,10 @@ export interface Window {
   onScroll: () => void
 }
 
-/** `at` is the order of a message that the person looks for. */
-export function useWindow(chat: string, unread: number, scroll: RefObject<HTMLElement | null>, at?: number): Window {
+/** `at` is the order of the message to show first: one that the person looks for, or the first that is unread. */
+export function useWindow(chat: string, scroll: RefObject<HTMLElement | null>, at?: number): Window {
   const roost = useRoost()
-  const [part, setPart] = useState<Part>({ limit: PAGE + unread, before: Infinity })
+  const [part, setPart] = useState<Part>({ limit: PAGE, before: Infinity })
   const [isAtEnd, setAtEnd] = useState(true)
   const messages = useMessages(chat, part.limit, part.before)
   const wanted = useRef(at)

@@ -2,7 +2,7 @@
 
 const plural = (count: number, one: string, many: string): string => `${count} ${count === 1 ? one : many}`
 
-/** Who stands behind the verb. */
+/** A name as the object of a sentence. */
 const whom = (who: string): string => who.replace(/^You\b/, 'you')
 
 export const en = {
@@ -20,6 +20,7 @@ export const en = {
   yourNumber: 'What is your phone number?',
   yourNumberHint: 'You get a text message with a PIN. Spaces and a leading zero are fine.',
   phoneNumber: 'Phone number',
+  numberShown: 'Phone number, with its country code',
   country: 'Country',
   signsOutOthers: 'Signing up again with a number signs out its other devices.',
   addInstead: 'Add this browser instead',
@@ -31,7 +32,6 @@ export const en = {
   lockCode: 'Code of your registration lock',
   lockCodeHint: 'This number is protected by a code that you have chosen.',
   continue: 'Continue',
-  sendAgain: 'Send a new PIN',
   linkHere: 'Add this browser',
   linkHereHint: 'On your other device, open Settings, then Devices, then Link a device. It shows a code.',
   code: 'Code',
@@ -50,6 +50,7 @@ export const en = {
   copied: 'Copied',
   draft: 'Draft:',
   you: 'You',
+  noName: 'Unnamed',
   pinned: 'Pinned',
   muted: 'Muted',
   archived: 'Archived',
@@ -80,6 +81,10 @@ export const en = {
   signedOut: 'This browser is signed out',
   signedOutHint: 'Your number was registered on another device, or this one was removed. Your messages are still here.',
   startAgain: 'Sign in again',
+  newVersion: 'A new version is ready',
+  reload: 'Open it now',
+  noStore: 'Roost keeps your messages in this browser, and the browser does not allow that. Allow this site to store data, then reload.',
+  noHttps: 'Roost needs an address that begins with https.',
 
   // A chat
   backToChats: 'Back to chats',
@@ -110,11 +115,18 @@ export const en = {
   saveEdit: 'Save',
   cancel: 'Cancel',
   deleteForAll: 'Delete for everybody',
-  deleteHere: 'Delete',
+  delete: 'Delete',
+  deleteQuestion: 'Delete this message?',
+  deleteHere: 'Delete on this device',
   tryAgain: 'Try again',
   notSent: (why: string) => `Not sent: ${why}`,
   expired: (name: string) => `Expired: ${name} was away too long`,
-  by: (names: string) => `by ${names}`,
+  notDeliveredTo: (count: number) => `Did not reach ${plural(count, 'member', 'members')}`,
+  readers: 'Who has it',
+  readersHint: 'The server knows this for 30 days. It needs a connection.',
+  waitingFor: 'Waiting for',
+  waitingForHint: 'The message is safe on the server. It arrives as soon as they are back.',
+  mailboxFull: 'Not delivered: the mailbox is full',
   stranger: 'Do you know this person? They see that you have read this only after you accept.',
   accept: 'Accept',
   block: 'Block',
@@ -144,7 +156,18 @@ export const en = {
   andYou: 'you',
   left: (who: string) => `${who} left`,
   named: (by: string, name: string) => `${by} named the group ${name}`,
-  created: (by: string) => `${by} created the group`,
+  changedGroup: (by: string) => `${by} changed the group`,
+  aboutChat: 'About the chat',
+  aboutAccount: 'About your account',
+  roostChatHint: 'If a change here was not yours, remove the device in the settings, and turn on the registration lock.',
+  gap: 'Some messages did not reach this device',
+  gapHint: 'It was away too long, or the mailbox was full. Your other devices may have them.',
+  accountChanges: {
+    'device-added': (device: string) => `The device “${device}” was added`,
+    'device-removed': (device: string) => `The device “${device}” was removed`,
+    'lock-set': () => 'The registration lock was turned on',
+    'lock-removed': () => 'The registration lock was turned off',
+  },
 
   // New chat and groups
   nameOrNumber: 'Name or phone number',
@@ -152,7 +175,6 @@ export const en = {
   newGroup: 'New group',
   notHere: 'Not on Roost yet',
   notHereHint: (number: string) => `Nobody can be found at ${number}. Send an invitation, and you can write as soon as they join.`,
-  sendInvitation: 'Send an invitation',
   groupName: 'Name of the group',
   createGroup: (count: number) => `Create a group of ${count}`,
   aboutGroup: 'About the group',
@@ -160,12 +182,22 @@ export const en = {
   owner: 'Owner',
   administrator: 'Administrator',
   addPeople: 'Add people',
-  invitePeople: 'Invite people',
+  inviteByLink: 'Invite with a link',
   inviteHint: (group: string) => `Whoever has this link can join ${group}.`,
   newLink: 'Make a new link',
-  newLinkHint: 'The old one stops working',
+  newLinkHint: 'An older link stops working',
   leaveGroup: 'Leave the group',
-  removeFrom: (name: string) => `Remove ${name}`,
+  leaveQuestion: (group: string) => `Leave ${group}?`,
+  leaveHint: 'You get no new messages. The old ones stay here.',
+  leaveAsOwner: 'If you are the only owner, the oldest administrator or member becomes the owner.',
+  leave: 'Leave',
+  writeMessage: 'Write a message',
+  makeAdmin: 'Make administrator',
+  makeMember: 'Make a plain member',
+  removeFromGroup: 'Remove from the group',
+  invited: 'Invitation',
+  invitedHint: 'You are invited to a group. Its members see your number, name and picture.',
+  join: 'Join the group',
 
   // Settings
   changePicture: 'Change the picture',
@@ -174,7 +206,7 @@ export const en = {
   save: 'Save',
   devices: 'Devices',
   thisBrowser: 'This browser',
-  lastSeen: (day: string) => `Last connected ${day}`,
+  lastSeen: (day: string) => `Last connected: ${day}`,
   linkDevice: 'Link a device',
   linkSteps: ['Scan this code with the camera of the new device', 'Open the page that it shows, and continue'],
   linkByHand: 'No camera? Open Roost there, choose “Yes, add this browser”, and type this:',
@@ -202,11 +234,17 @@ export const en = {
   nobodyBlocked: 'You have blocked nobody.',
   signOut: 'Sign out',
   signOutQuestion: 'Sign out of this browser?',
-  signOutHint: 'Its chats are deleted here. What other devices of yours have stays there.',
+  signOutHere: 'Delete the chats and sign out',
+  signOutHint: 'Its chats are deleted, and they may be the only copy: the server keeps no history, and another device has only what came after it was linked.',
   waitingQuestion: (count: number) => `${plural(count, 'message is', 'messages are')} not sent yet`,
   waitingHint: 'They are only on this device. If you sign out now, they are lost.',
   deleteAndSignOut: 'Delete them and sign out',
   staySignedIn: 'Stay signed in',
+  notSignedOut: 'This browser is still signed in',
+  deleteAccount: 'Delete the account',
+  deleteAccountHint: 'Your profile, the messages that wait for you and the chats in this browser are deleted. All your devices are signed out. What you have sent stays with its receivers.',
+  deleteAccountQuestion: 'Delete your account for ever?',
+  deleteForEver: 'Delete for ever',
 
   // Refusals, by the protocol's codes. They follow "Not sent: ".
   refusals: {

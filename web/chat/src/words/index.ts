@@ -5,7 +5,7 @@ import { en, type Words } from './en'
 
 const LANGUAGES: Record<string, Words> = { en, de }
 
-const language = navigator.languages.map((tag) => tag.slice(0, 2)).find((tag) => tag in LANGUAGES) ?? 'en'
+export const language = navigator.languages.map((tag) => tag.slice(0, 2)).find((tag) => tag in LANGUAGES) ?? 'en'
 
 export const words: Words = LANGUAGES[language] ?? en
 
