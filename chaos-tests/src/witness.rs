@@ -31,8 +31,8 @@ pub struct Witness {
 /// A message that was given to the client and has no answer yet.
 #[derive(Debug)]
 pub struct Pending {
-    to: String,
-    handle: SendHandle,
+    /// Its answer. [`Witness::answer`] waits for it and records it.
+    pub(crate) handle: SendHandle,
 }
 
 impl Witness {
@@ -110,10 +110,7 @@ impl Witness {
             ..SendOptions::default().id(id)
         };
         let handle = self.client.send(to, body, options).await?;
-        Ok(Pending {
-            to: to.to_owned(),
-            handle,
-        })
+        Ok(Pending { handle })
     }
 
     /// Waits for the answer to a message.
@@ -121,10 +118,10 @@ impl Witness {
     /// # Errors
     /// When the client has ended, or the time runs out.
     pub async fn answer(&self, pending: Pending, limit: Duration) -> Result<Answer> {
-        let Pending { to, handle } = pending;
+        let Pending { handle } = pending;
         let id = handle.id().to_owned();
         let answer = within(limit, &format!("the answer to {id}"), handle).await??;
-        self.record_answer(&to, &id, &answer);
+        self.record_answer(&answer);
         Ok(answer)
     }
 
@@ -154,8 +151,8 @@ impl Witness {
         }
     }
 
-    fn record_answer(&self, to: &str, id: &str, answer: &Answer) {
-        let (client, to, id) = (self.run, to.to_owned(), id.to_owned());
+    pub(crate) fn record_answer(&self, answer: &Answer) {
+        let (client, to, id) = (self.run, answer.to.clone(), answer.id.clone());
         match (answer.place, &answer.error) {
             (Some(at), _) => {
                 let place = place(at);
@@ -180,7 +177,7 @@ impl Witness {
         }
     }
 
-    fn record_tick(&self, answer: &Answer) {
+    pub(crate) fn record_tick(&self, answer: &Answer) {
         let tick = match answer.status {
             Status::Delivered => Tick::Delivered,
             Status::Read => Tick::Read,

@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::packages;
 use crate::story;
+use crate::web;
 use crate::workspace::{FEATURES, Workspace, output, run};
 
 /// The tools that cause faults: the possible paths of a file (some are libraries), and the Debian package that contains it.
@@ -30,7 +31,7 @@ pub(crate) fn has_hosts() -> bool {
 ///
 /// # Errors
 ///
-/// When a missing tool cannot be installed, or the cluster broke a promise.
+/// When a missing tool cannot be installed, the SDK cannot be built, or the cluster broke a promise.
 pub(crate) fn run_with(workspace: &Workspace, options: &[&str]) -> Result<()> {
     if !options.contains(&"--list") {
         packages::install(&missing())?;
@@ -38,6 +39,8 @@ pub(crate) fn run_with(workspace: &Workspace, options: &[&str]) -> Result<()> {
             has_hosts(),
             "this system gives network namespaces only to root: run as root"
         );
+        // One device of each run is the SDK.
+        web::build(workspace)?;
     }
     let binaries = story::build(workspace, &["roost", "chaos"], &FEATURES)?;
     let mut chaos = Command::new(binaries.join("chaos"));

@@ -8,6 +8,7 @@ use serde::Serialize;
 
 use crate::history::{Event, Record};
 use crate::lab::shard_of;
+use crate::workload::Sdk;
 
 use super::SHARDS;
 
@@ -176,7 +177,7 @@ fn served_again(history: &[Record], rows: &[Row]) -> Vec<(usize, u64)> {
         let mut sent = HashSet::new();
         for record in of_row().skip(place) {
             match &record.event {
-                Event::Sent { client, to, id, .. } => {
+                Event::Sent { client, to, id, .. } if is_timed(to) => {
                     sent.insert((*client, to.as_str(), id.as_str()));
                 }
                 Event::Accepted { client, to, id, .. }
@@ -264,12 +265,12 @@ pub fn gaps(history: &[Record], shards: u32) -> Vec<Gap> {
     for record in history {
         let at = record.at_us;
         match &record.event {
-            Event::Sent { to, .. } => {
+            Event::Sent { to, .. } if is_timed(to) => {
                 let shard = waiting.entry(shard_of(to, shards)).or_default();
                 shard.since_us.get_or_insert(at);
                 shard.open += 1;
             }
-            Event::Accepted { to, .. } | Event::Refused { to, .. } => {
+            Event::Accepted { to, .. } | Event::Refused { to, .. } if is_timed(to) => {
                 let shard = shard_of(to, shards);
                 let state = waiting.entry(shard).or_default();
                 if let Some(since) = state.since_us {
@@ -300,6 +301,11 @@ pub fn gaps(history: &[Record], shards: u32) -> Vec<Gap> {
         spans.into_iter().map(move |span| Gap { span, ..gap })
     });
     pieces.collect()
+}
+
+/// Whether the times of messages to this user measure the cluster. Those of the SDK's chat are recorded late.
+pub(super) fn is_timed(to: &str) -> bool {
+    !Sdk::USERS.contains(&to)
 }
 
 #[derive(Debug, Default)]

@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result, bail};
 use roost_client::{Accounts, Credentials, OwnAccount, Trust};
 
 use crate::lab::Lab;
-use crate::workload::{Photographer, Pictures, Talkers};
+use crate::workload::{Photographer, Pictures, Sdk, Talkers};
 use crate::xmpp::Account;
 
 /// Users of the load.
@@ -17,6 +17,10 @@ pub(super) struct Cast {
     pub(super) forgetful: Credentials,
     pub(super) hoarder: Credentials,
     pub(super) reader: Credentials,
+    pub(super) talkers: Talkers,
+    pub(super) friends: Friends,
+    pub(super) pictures: Pictures,
+    pub(super) sdk: Sdk,
 }
 
 impl Cast {
@@ -30,7 +34,7 @@ impl Cast {
 }
 
 /// Adds these users to the cluster.
-pub(super) async fn cast(lab: &Lab) -> Result<Cast> {
+pub(super) async fn cast(lab: &Lab, nodes: u16, seed: u64) -> Result<Cast> {
     let mut people = Vec::new();
     for number in 0..USERS {
         let user = format!("+1555{number:04}");
@@ -45,6 +49,10 @@ pub(super) async fn cast(lab: &Lab) -> Result<Cast> {
         forgetful: lab.add_device("+15559002", "phone").await?,
         hoarder: lab.add_device("+15559003", "phone").await?,
         reader: lab.add_device("+15559004", "phone").await?,
+        talkers: talkers(lab, nodes, seed).await?,
+        friends: friends(lab).await?,
+        pictures: pictures(lab, seed).await?,
+        sdk: Sdk::add(lab, seed).await?,
     })
 }
 
@@ -56,7 +64,7 @@ pub(super) struct Friends {
     pub(super) guest: Credentials,
 }
 
-pub(super) async fn friends(lab: &Lab) -> Result<Friends> {
+async fn friends(lab: &Lab) -> Result<Friends> {
     let mut people = Vec::new();
     for number in 1..=4 {
         let user = format!("+1555920{number}");
@@ -76,7 +84,7 @@ pub(super) async fn friends(lab: &Lab) -> Result<Friends> {
 }
 
 /// Two users who send files.
-pub(super) async fn pictures(lab: &Lab, seed: u64) -> Result<Pictures> {
+async fn pictures(lab: &Lab, seed: u64) -> Result<Pictures> {
     let accounts = Accounts::new(lab.cluster.client_urls())?.trust(lab.trust());
     let person = async |user| {
         let device = lab.add_device(user, "phone").await?;
@@ -91,7 +99,7 @@ pub(super) async fn pictures(lab: &Lab, seed: u64) -> Result<Pictures> {
 }
 
 /// Two users who have only a device with a password.
-pub(super) async fn talkers(lab: &Lab, nodes: u16, seed: u64) -> Result<Talkers> {
+async fn talkers(lab: &Lab, nodes: u16, seed: u64) -> Result<Talkers> {
     let Trust::File(certificate) = lab.trust() else {
         bail!("the nodes have no certificate");
     };

@@ -35,8 +35,8 @@ use crate::nemesis::founding::FOUNDERS;
 use crate::nemesis::{self, Field};
 use crate::phones::Phones;
 use crate::witness::Witness;
-use crate::workload::{Absent, Circle, Load, Newcomers, Pictures, Plan, Reader, Talkers};
-use cast::{Cast, Friends};
+use crate::workload::{Absent, Circle, Load, Newcomers, Plan, Reader};
+use cast::Cast;
 use judge::judge;
 use needs::Needs;
 pub use report::Verdict;
@@ -139,10 +139,7 @@ pub async fn run(options: &Options) -> Result<Verdict> {
     for k in 1..=founders {
         lab.cluster.node_mut(k).wait_ready().await?;
     }
-    let cast = cast::cast(&lab).await?;
-    let talkers = cast::talkers(&lab, nodes, options.seed).await?;
-    let friends = cast::friends(&lab).await?;
-    let pictures = cast::pictures(&lab, options.seed).await?;
+    let cast = cast::cast(&lab, nodes, options.seed).await?;
     let mut field = Field {
         lab,
         hosts,
@@ -153,15 +150,7 @@ pub async fn run(options: &Options) -> Result<Verdict> {
         members: (1..=founders).collect(),
         replicas: replicas as usize,
     };
-    let failure = perform(
-        options,
-        &mut field,
-        &cast,
-        &talkers,
-        &friends,
-        &pictures,
-        phones.as_ref(),
-    );
+    let failure = perform(options, &mut field, &cast, phones.as_ref());
     let failure = failure.await.err();
     judge(options, field, failure).await
 }
@@ -213,11 +202,15 @@ async fn perform(
     options: &Options,
     field: &mut Field,
     cast: &Cast,
-    talkers: &Talkers,
-    friends: &Friends,
-    pictures: &Pictures,
     phones: Option<&Phones>,
 ) -> Result<()> {
+    let Cast {
+        talkers,
+        friends,
+        pictures,
+        sdk,
+        ..
+    } = cast;
     let history = field.lab.history.clone();
     let servers = field.lab.servers();
     let plan = plan(options);
@@ -276,6 +269,7 @@ async fn perform(
                 .await
                 .context("the files")
         },
+        async { sdk.play(is_over.clone()).await.context("the SDK") },
         sign_ups,
         faults
     );
@@ -283,10 +277,11 @@ async fn perform(
         load.finish(DRAIN_LIMIT).await.context("the load failed")?;
         bail!("the load ended too early");
     }
-    let (_, _, by_xmpp, in_group, files, ..) = done?;
+    let (_, _, by_xmpp, in_group, files, with_sdk, ..) = done?;
     say(&format!(
         "{by_xmpp} messages arrived over XMPP, {in_group} in a group, and {files} with files"
     ));
+    say(&with_sdk.to_string());
     say("the load has stopped sending; waiting until every device has every message");
     // A client that waits in vain fails at the limit. The history then shows what is lost.
     let finish = load.finish(DRAIN_LIMIT);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::account::is_timed;
 use crate::history::{Event, Record};
 
 /// Accepted messages, delivered entries, and the time from send to accepted, for each second.
@@ -16,7 +17,7 @@ pub fn seconds(history: &[Record]) -> Vec<Second> {
             seconds.resize(at + 1, Second::default());
         }
         match &record.event {
-            Event::Sent { client, to, id, .. } => {
+            Event::Sent { client, to, id, .. } if is_timed(to) => {
                 sent.insert((*client, to.as_str(), id.as_str()), record.at_us);
             }
             Event::Accepted { client, to, id, .. } => {

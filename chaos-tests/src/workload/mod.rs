@@ -6,7 +6,8 @@
 //! devices as drained, so that the checker names the missing messages. [`Load`] runs until it is stopped, and some of its
 //! devices behave unusually: they send messages again, read slowly, or die before they acknowledge. [`Absent`] and
 //! [`Reader`] add users whose messages expire or fill their queue, and a user who marks messages as read. [`Newcomers`] sign up
-//! and lose devices. [`Talkers`] have only XMPP. [`Circle`] is a group. [`Pictures`] are files.
+//! and lose devices. [`Talkers`] have only XMPP. [`Circle`] is a group. [`Pictures`] are files. [`Sdk`] is the client
+//! library in TypeScript.
 
 mod absent;
 mod circle;
@@ -14,6 +15,7 @@ mod listener;
 mod newcomers;
 mod pictures;
 mod reader;
+mod sdk;
 mod sender;
 mod talkers;
 
@@ -38,6 +40,7 @@ pub use circle::Circle;
 pub use newcomers::Newcomers;
 pub use pictures::{Photographer, Pictures};
 pub use reader::Reader;
+pub use sdk::Sdk;
 pub use talkers::Talkers;
 
 /// Longer than any fault and the recovery from it. A message that has not arrived after this time is lost.

@@ -1,0 +1,31 @@
+// The SDK as a device of the fault tests. chaos-tests/src/workload/sdk starts it, kills it, and records what its store shows.
+//
+// Each line of standard input is `{ text, from }`: it sends `text`, if there is one, and prints the stored messages from the order
+// `from` on, in one line.
+
+import { existsSync } from 'node:fs'
+import { createInterface } from 'node:readline'
+import tls from 'node:tls'
+import { open, openLog, textOf } from 'roost-client/node'
+
+const { path, nodes, credentials, chat } = JSON.parse(process.env.ROOST_DEVICE)
+
+// The nodes' certificate is trusted, but it does not name the addresses of their hosts.
+tls.checkServerIdentity = () => undefined
+
+if (!existsSync(path)) {
+  const { user, device, device_name: deviceName, key } = credentials
+  const account = { user, device, deviceName, key: Buffer.from(key, 'base64') }
+  const store = await openLog(path)
+  await store.write(async (rows) => rows.put('values', { name: 'account', value: account }))
+  store.close()
+}
+const roost = await open(path, nodes)
+
+for await (const line of createInterface(process.stdin)) {
+  const { text, from } = JSON.parse(line)
+  if (text) await roost.send(chat, text)
+  const messages = await roost.messagesFrom(chat, from, Infinity)
+  console.log(JSON.stringify(messages.map(({ order, id, content, place, sent }) => ({ order, id, text: textOf(content), place, sent }))))
+}
+roost.close()
