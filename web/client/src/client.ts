@@ -6,13 +6,14 @@
  */
 
 import { type Calls, callsOf, Refusal } from './accounts.js'
+import { userOf } from './app_ids.js'
 import { type Answer, Bot } from './bot.js'
 import { textOf } from './core/body.js'
 import { chatOf, remove } from './core/chats.js'
 import { load } from './core/files.js'
 import { noteOtherDevice } from './core/gaps.js'
 import { keepContact } from './core/inbox.js'
-import { type Attachment, type Draft, write, writeAgain } from './core/outbox.js'
+import { type Attachment, type Draft, giveUpSent, write, writeAgain } from './core/outbox.js'
 import { type Account, type Chat, keep, type Message, type Person, type Reader, type Store, value, type Writer } from './core/store.js'
 import type { FoundContact } from './gen/roost/accounts/v1/accounts_pb.js'
 import { Code } from './gen/roost/v1/messaging_pb.js'
@@ -21,6 +22,7 @@ import type { ConnectionState, Owner, Told } from './owner.js'
 import { People } from './people.js'
 
 export { type Answer, Refusal }
+export { isAppUser, roostId, userOf } from './app_ids.js'
 
 /** What has changed. */
 export type Change = Extract<Told, { is: 'changed' | 'typing' | 'presence' | 'progress' | 'connection' }> | { is: 'account' }
@@ -55,6 +57,8 @@ type Work = (rows: Writer, account: Account) => Promise<void>
 
 /** How many messages a search reads in one transaction. Writes wait for that transaction. */
 const SEARCH_PAGE = 500
+
+const OTHER_USER = 'this store belongs to another user: open a store for each user, or sign out first'
 
 export class Roost {
   /** The calls for accounts, groups and contacts. See `proto/roost/accounts/v1/accounts.proto`. */
@@ -103,6 +107,11 @@ export class Roost {
     return this.#connection
   }
 
+  /** The account no longer has this device. */
+  get isRemoved(): boolean {
+    return this.#connection.is === 'ended' && this.#connection.code === Code.UNAUTHENTICATED
+  }
+
   /** Calls `listener` after each change, also of other pages. Returns the function that ends it. */
   subscribe(listener: (change: Change) => void): () => void {
     this.#listeners.add(listener)
@@ -129,6 +138,26 @@ export class Roost {
     const { device } = await this.accounts.linkDevice({ user, code, deviceName, key })
     await this.#options.store.write(noteOtherDevice)
     return this.#enter({ user, device, key, deviceName })
+  }
+
+  /**
+   * Adds this device to the account of one of the app's users, with a token of the app's backend. The token is used only if this store has
+   * no device yet, or if that was removed; its chats then stay. The name gets an ending, because each device of an account has its own.
+   *
+   * Throws if the store belongs to another user. Give each user a store: `open({ name: userOf(token) })`.
+   */
+  async logIn(token: string, name: string): Promise<Account> {
+    const user = userOf(token)
+    const known = await this.#options.store.write((rows) => deviceOrKey(rows, user, this.isRemoved ? this.#account : undefined))
+    if (!(known instanceof Uint8Array)) {
+      this.#setAccount(known)
+      return known
+    }
+    const deviceName = `${name}-${await endingOf(known)}`
+    const answer = await this.accounts.tokenLogin({ token, deviceName, key: known })
+    if (answer.user !== user) throw new Error(OTHER_USER)
+    if (answer.device > 1) await this.#options.store.write(noteOtherDevice)
+    return this.#enter({ user, device: answer.device, key: known, deviceName })
   }
 
   /** Removes this device from the account, and deletes everything that is stored here. */
@@ -160,6 +189,11 @@ export class Roost {
     const entry = await this.#options.store.read(async (rows) => entryOf(rows, await chatOf(rows, id, 0)))
     this.#people.want(id, entry.person)
     return entry
+  }
+
+  /** Asks for the name and picture of a person or group again. Otherwise they are kept for a day. */
+  refresh(id: string): void {
+    this.#people.want(id, undefined)
   }
 
   /** The last messages of a chat, or the last ones before the message with the order `before`. The oldest comes first. */
@@ -314,16 +348,16 @@ export class Roost {
     return this.#options.store.write(async (rows) => {
       // The cursor of one account would acknowledge the messages of another one.
       if (await value(rows, 'account')) throw new Error('this device has an account: sign out first')
-      const joining = await value(rows, 'joining')
-      const key = joining?.user === user ? joining.key : random(32)
-      keep(rows, 'joining', { user, key })
-      return key as Uint8Array<ArrayBuffer>
+      return joiningKey(rows, user)
     })
   }
 
   async #enter(account: Account): Promise<Account> {
     const { store, nodes } = this.#options
     await store.write(async (rows) => {
+      const before = await value(rows, 'account')
+      if (before && before.user !== account.user) throw new Error(OTHER_USER)
+      if (before && !isSame(before, account)) await forgetDevice(rows)
       keep(rows, 'account', account)
       rows.delete('values', 'joining')
     })
@@ -338,12 +372,12 @@ export class Roost {
   }
 
   #setAccount(account: Account | undefined): void {
-    if (account?.user === this.#account?.user && account?.device === this.#account?.device) return
+    if (isSame(account, this.#account)) return
     this.#account = account
     this.#accountChange.abort()
     this.#accountChange = new AbortController()
     this.#people.forget()
-    if (!account) this.#hear({ is: 'connection', state: { is: 'offline' } })
+    if (!account || this.#connection.is === 'ended') this.#hear({ is: 'connection', state: { is: 'offline' } })
     this.#emit({ is: 'account' })
   }
 
@@ -439,6 +473,36 @@ export class Roost {
 async function entryOf(rows: Reader, chat: Chat): Promise<ChatEntry> {
   const lastMessage = chat.last === undefined ? undefined : await rows.get('messages', [chat.id, chat.last])
   return { ...chat, person: await rows.get('people', chat.id), lastMessage }
+}
+
+/** The device that a user has in this store, unless it is `removed`. Otherwise, the key for a new one. */
+async function deviceOrKey(rows: Writer, user: string, removed?: Account): Promise<Account | Uint8Array<ArrayBuffer>> {
+  const account = await value(rows, 'account')
+  if (account && account.user !== user) throw new Error(OTHER_USER)
+  return account && !isSame(account, removed) ? account : joiningKey(rows, user)
+}
+
+/** The next device of this store has its own place in the queue. */
+async function forgetDevice(rows: Writer): Promise<void> {
+  for (const name of ['cursor', 'sinceMs']) rows.delete('values', name)
+  await giveUpSent(rows)
+}
+
+async function joiningKey(rows: Writer, user: string): Promise<Uint8Array<ArrayBuffer>> {
+  const joining = await value(rows, 'joining')
+  const key = joining?.user === user ? joining.key : random(32)
+  keep(rows, 'joining', { user, key })
+  return key as Uint8Array<ArrayBuffer>
+}
+
+/** The ending of a device's name. It follows from the key, so a repeated call has the same one. */
+async function endingOf(key: Uint8Array<ArrayBuffer>): Promise<string> {
+  return new DataView(await crypto.subtle.digest('SHA-256', key)).getUint32(0).toString(36)
+}
+
+/** The keys count, too: an account that is deleted and made again numbers its devices from 1. */
+function isSame(a: Account | undefined, b: Account | undefined): boolean {
+  return a?.user === b?.user && a?.device === b?.device && a?.key.join() === b?.key.join()
 }
 
 function random(bytes: number): Uint8Array<ArrayBuffer> {

@@ -3,10 +3,10 @@
 import assert from 'node:assert/strict'
 import { test as nodeTest, type TestContext } from 'node:test'
 import { create, fromBinary, toBinary } from '@bufbuild/protobuf'
-import type { Options, Roost } from '../src/client.js'
+import { type Options, type Roost, roostId, userOf } from '../src/client.js'
 import { textOf } from '../src/core/body.js'
 import { keep, type Store } from '../src/core/store.js'
-import { GetProfilesRequestSchema, ProfilesSchema } from '../src/gen/roost/accounts/v1/accounts_pb.js'
+import { GetProfilesRequestSchema, ProfilesSchema, TokenLoginRequestSchema, TokenLoginResponseSchema } from '../src/gen/roost/accounts/v1/accounts_pb.js'
 import { Code } from '../src/gen/roost/v1/messaging_pb.js'
 import { openIndexedDb } from '../src/indexeddb.js'
 import { soleOwner, type Told } from '../src/owner.js'
@@ -171,4 +171,58 @@ test('a call goes to the next node when one is frozen, and the next call begins 
   })
   for (let call = 0; call < 2; call++) await roost.requestPin('0151 00000001', 'DE')
   assert.deepEqual(asked, ['one', 'two', 'two'].map((node) => `http://${node}/roost.accounts.v1.Accounts/RequestPin`))
+})
+
+const tokenOf = (sub: unknown) => `e30.${Buffer.from(JSON.stringify({ sub })).toString('base64url')}.`
+
+test('the ids of an app are encoded as by the server', async () => {
+  const uuid = '3f2b8c1e-9d4a-4e57-b6c0-7a1d5e9f0c23'
+  const written = ['user:42', 'user:Ann@example.com', 'user:josé_', 'user:+4915100000001', `group:${uuid}`, '+4915100000001', 'billing']
+  const wanted = ['user.42', 'user._ann_40example.com', 'user.jos__c3__a9_5f', 'user._2b4915100000001', `group.app.${uuid}`, '+4915100000001', 'billing']
+  assert.deepEqual(written.map(roostId), wanted)
+  for (const id of ['Q'.repeat(29), 'q'.repeat(59)]) roostId(`user:${id}`)
+  for (const id of ['', 'Q'.repeat(30), 'q'.repeat(60)]) assert.throws(() => roostId(`user:${id}`))
+  assert.deepEqual([42, 'josé_', '???>>>'].map(tokenOf).map(userOf), ['user.42', 'user.jos__c3__a9_5f', 'user._3f_3f_3f_3e_3e_3e'])
+  for (const token of ['', 'a.b.c', tokenOf(undefined), tokenOf(2 ** 53)]) assert.throws(() => userOf(token))
+})
+
+/** Answers logins as the server does: each key is a device. The answers to the first `lost` calls are lost. */
+function answerLogins(test: TestContext, lost = 0): { key: string; name: string }[] {
+  const asked: { key: string; name: string }[] = []
+  answerCalls(test, (url, request) => {
+    if (!url.endsWith('/TokenLogin')) return new Uint8Array()
+    const { token, key, deviceName } = fromBinary(TokenLoginRequestSchema, request)
+    if (asked.push({ key: key.join(), name: deviceName }) <= lost) throw new Error('the answer is lost')
+    const device = new Set(asked.map(({ key }) => key)).size
+    return toBinary(TokenLoginResponseSchema, create(TokenLoginResponseSchema, { user: userOf(token), device }))
+  })
+  return asked
+}
+
+test('a store gets one device from tokens, and never that of another user', async (test, server) => {
+  const asked = answerLogins(test, 2)
+  const store = await openIndexedDb(crypto.randomUUID())
+  await assert.rejects((await server.open(test, store, { owner: () => ({ own() {}, tell() {}, close() {} }) })).logIn(tokenOf('ann'), 'page'))
+  const roost = await server.open(test, store)
+  for (let call = 0; call < 2; call++) assert.equal((await roost.logIn(tokenOf('ann'), 'page')).device, 1)
+  await assert.rejects(roost.logIn(tokenOf('eve'), 'page'), /another user/)
+  assert.deepEqual(asked, Array(3).fill(asked[0]))
+})
+
+test('a removed device logs in as a new one, keeps its chats, and sends nothing twice', async (test, server) => {
+  const asked = answerLogins(test)
+  const roost = await server.open(test, await openIndexedDb(crypto.randomUUID()))
+  await roost.logIn(tokenOf('ann'), 'page')
+  const first = await server.welcome()
+  await roost.send(BOB, 'unanswered')
+  await first.heard.next()
+  push(first, 1n)
+  await first.heard.next()
+  first.say({ case: 'goodbye', value: { error: { code: Code.UNAUTHENTICATED } } })
+  await until(roost, () => roost.isRemoved)
+  await roost.send(BOB, 'unsent')
+  assert.equal((await roost.logIn(tokenOf('ann'), 'page')).device, 2)
+  assert.notEqual(asked[0]?.name, asked[1]?.name)
+  assert.equal((await server.welcome()).hello?.attach?.cursor, undefined)
+  assert.deepEqual((await roost.messages(BOB, 9)).map(({ sent }) => sent?.is), ['refused', undefined, 'queued'])
 })

@@ -96,6 +96,15 @@ export async function answered(rows: Writer, { to, order, id }: Pick<Outgoing, '
   await putPlace(rows, message, place)
 }
 
+/** Gives up the messages that a removed device has sent without an answer. The server knows ids by device, so a new one could double them. */
+export async function giveUpSent(rows: Writer): Promise<void> {
+  for (const queued of await rows.scan('outbox')) {
+    if (!queued.sentAtMs) continue
+    rows.delete('outbox', [queued.to, queued.order])
+    await refused(rows, queued, Code.ID_TOO_OLD)
+  }
+}
+
 /** Stores a reaction, an edit or a deletion, and shows it at once. */
 async function revise(rows: Writer, { user }: Account, key: Pick<Queued, 'order' | 'id' | 'to'>, draft: Exclude<Draft, { is: 'text' }>): Promise<void> {
   const target = draft.is === 'reaction' ? draft.to : draft.of
