@@ -16,6 +16,9 @@ use crate::storage::{Column, Error, value};
 /// The topic in which devices keep notes for themselves, under their numbers.
 pub const DEVICE_NOTES: &str = "roost:notes";
 
+/// A second topic of such notes: the ids and places of the newest messages of XMPP apps. They change at other times.
+pub const DEVICE_NAMES: &str = "roost:names";
+
 /// Topics of one user. The older form of OMEMO needs one for each device that ever was.
 const TOPICS_MAX: u32 = 256;
 
@@ -124,15 +127,18 @@ fn delete(step: &mut Step<'_, '_>, retract: &Retract) -> Result<(), Error> {
     Ok(())
 }
 
-/// Deletes the note of a device that was removed.
+/// Deletes the notes of a device that was removed.
 pub(super) fn forget_device(step: &mut Step<'_, '_>, user: &str, device: u32) -> Result<(), Error> {
-    let note = Retract {
-        user: user.to_owned(),
-        topic: DEVICE_NOTES.to_owned(),
-        item: device.to_string(),
-        ..Retract::default()
-    };
-    delete(step, &note)
+    for topic in [DEVICE_NOTES, DEVICE_NAMES] {
+        let note = Retract {
+            user: user.to_owned(),
+            topic: topic.to_owned(),
+            item: device.to_string(),
+            ..Retract::default()
+        };
+        delete(step, &note)?;
+    }
+    Ok(())
 }
 
 /// Deletes the oldest items until so many are left.
