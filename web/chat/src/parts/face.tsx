@@ -32,7 +32,8 @@ export function Face({ id, person, small }: { id: string; person?: Person; small
 }
 
 function initialsOf(name: string): string {
-  const parts = name.split(/\s+/).filter((part) => /^\p{L}/u.test(part))
+  // A title ends with a dot, and stands first.
+  const parts = name.replace(/^\p{L}{2,}\.\s+/u, '').split(/\s+/).filter((part) => /^\p{L}/u.test(part))
   const first = parts[0]
   const last = parts.length > 1 ? parts[parts.length - 1] : undefined
   return [first, last].map((part) => [...(part ?? '')][0] ?? '').join('').toLocaleUpperCase()

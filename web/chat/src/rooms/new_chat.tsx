@@ -71,7 +71,8 @@ export function NewChat(): ReactNode {
 export function People(props: { chosen: string[]; without?: string[]; onChange: (chosen: string[]) => void }): ReactNode {
   const { chosen, without = [], onChange } = props
   const chats = useChats() ?? []
-  const people = chats.filter(({ id }) => isPerson(id) && !without.includes(id))
+  const me = useRoost().account?.user
+  const people = chats.filter(({ id }) => isPerson(id) && id !== me && !without.includes(id))
   return <Choice chats={people} chosen={chosen} onChange={onChange} />
 }
 

@@ -24,7 +24,7 @@ export function Settings(): ReactNode {
       // A profile that could not be read must not be replaced by half of one.
       const { name, picture, pictureType, forContacts, isUnlisted } = await roost.accounts.getProfile({ user: me })
       await roost.accounts.setProfile({ name, picture, pictureType, forContacts, isUnlisted, ...change })
-      await roost.change(me, {})
+      roost.refresh(me)
     })
   const room = (icon: string, name: string, room: RoomName): ReactNode => <Row icon={icon} name={name} href={roomAddress(room)} />
   return (

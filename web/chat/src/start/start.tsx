@@ -1,7 +1,7 @@
 /** The first minutes: is there another device, which number, and its PIN. */
 
 import { type FormEvent, type ReactNode, useEffect, useId, useMemo, useState } from 'react'
-import { Code, type PinRequest, Refusal } from 'roost-client'
+import { Code, type PinRequest, Refusal, type Roost } from 'roost-client'
 import { Brand, Icon } from '../parts/icon'
 import { browserName, spaced } from '../names'
 import { Failure, Field, useWork } from '../parts/room'
@@ -158,6 +158,7 @@ function Pin({ step, onNext }: { step: Extract<Step, { is: 'pin' }>; onNext: (st
     work.run(async () => {
       try {
         await roost.signUp(request, pin.trim(), deviceName(), lock)
+        await addGroups(roost)
       } catch (error) {
         const isLocked = error instanceof Refusal && error.code === Code.LOCKED
         if (isLocked && !hasLock) return onNext({ ...step, hasLock: true })
@@ -204,6 +205,7 @@ function LinkHere({ onNext }: { onNext: (step: Step) => void }): ReactNode {
     work.run(async () => {
       await roost.link(`+${phone.replace(/\D/g, '')}`, typed, deviceName())
       if (offered) goInstead('#')
+      await addGroups(roost)
     })
   }
   const input = { autoComplete: 'off', spellCheck: false, required: true, placeholder: words.codeHint }
@@ -222,6 +224,11 @@ function LinkHere({ onNext }: { onNext: (step: Step) => void }): ReactNode {
       <Back to={{ is: 'first' }} onNext={onNext} />
     </>
   )
+}
+
+/** A new device lists the groups of its account. If the server does not answer, each one appears with its next message. */
+async function addGroups(roost: Roost): Promise<void> {
+  for (const { group } of (await roost.accounts.listGroups({})).groups) await roost.change(group, {})
 }
 
 /** It ends with a number, because each device of an account has its own name. */

@@ -31,6 +31,7 @@ export function Talk({ chat, at, typing }: { chat: string; at?: number; typing?:
       setSince({ count: entry.unread, order: first?.order ?? 0 })
     })
   }, [entry, since, roost, chat])
+  useEffect(() => roost.refresh(chat), [roost, chat])
   useReading(entry)
   const name = nameOf(chat, entry?.person)
   const short = shortNameOf(chat, entry?.person)

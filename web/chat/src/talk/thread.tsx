@@ -10,7 +10,7 @@ import { Tool, Wren } from '../parts/icon'
 import { useChat } from '../roost'
 import { dayName, dayOf, words } from '../words'
 import { Bubble } from './bubble'
-import { isEvent, useEventText } from './event'
+import { isEvent, isRepeatedBy, useEventText } from './event'
 import type { Task } from './talk'
 import { useWindow } from './window'
 
@@ -185,7 +185,7 @@ const Announcement = ({ message }: { message: MessageEntry }): ReactNode => `${u
 function daysOf(messages: MessageEntry[], since: { count: number; order: number }): Day[] {
   const days: Day[] = []
   let last: MessageEntry | undefined
-  for (const message of messages) {
+  for (const message of messages.filter((message, at) => !isRepeatedBy(message, messages[at + 1]))) {
     const day = dayOf(message.atMs)
     let current = days.at(-1)
     if (current?.day !== day) {

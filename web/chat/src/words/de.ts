@@ -219,7 +219,7 @@ export const de: Words = {
   newMessages: 'Neue Nachrichten',
   registrationLock: 'Registrierungssperre',
   lockHint:
-    'Wer an deine Nummer kommt, etwa mit einer neuen SIM‑Karte, könnte sich als du anmelden. Mit einer Sperre braucht er auch deinen Code.',
+    'Wer an deine Nummer kommt, etwa mit einer neuen SIM‑Karte, könnte sich als du anmelden. Mit einer Sperre braucht er auch deinen Code. Deine erste Sperre gilt nach 7 Tagen.',
   lockNew: 'Dein Code, mindestens 6 Zeichen',
   lockWarning: 'Du brauchst den Code, wenn du dich auf einem neuen Telefon anmeldest. Niemand kann ihn dir sagen, also schreib ihn auf.',
   lockCurrent: 'Dein jetziger Code',

@@ -222,7 +222,7 @@ export const en = {
   newMessages: 'New messages',
   registrationLock: 'Registration lock',
   lockHint:
-    'Somebody who gets hold of your number, for example with a new SIM card, could sign up as you. With a lock they need your code, too.',
+    'Somebody who gets hold of your number, for example with a new SIM card, could sign up as you. With a lock they need your code, too. Your first lock counts after 7 days.',
   lockNew: 'Your code, at least 6 characters',
   lockWarning: 'You need the code when you sign up on a new phone. Nobody can tell it to you, so write it down.',
   lockCurrent: 'Your current code',
