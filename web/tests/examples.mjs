@@ -1,15 +1,15 @@
 // The examples of docs/WEB.md run exactly as printed: examples.mjs URL PHONE PHONE DIRECTORY
 //
-// DIRECTORY is what the node at URL serves. The caller answers on standard input, with a line "PHONE PIN" for each text message.
+// DIRECTORY is what the node at URL serves.
 
 import assert from 'node:assert/strict'
 import { spawn, spawnSync } from 'node:child_process'
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import path from 'node:path'
-import { Person, play } from './people.mjs'
+import { annAndBob, play } from './people.mjs'
 
-const [, , url, annsPhone, bobsPhone, served] = process.argv
+const [, , url, , , served] = process.argv
 const page = readFileSync(path.join(import.meta.dirname, '../../docs/WEB.md'), 'utf8')
 
 /** The block of code that follows the file's name. */
@@ -21,21 +21,15 @@ function printed(file) {
 
 const home = mkdtempSync(path.join(tmpdir(), 'roost-bot-'))
 let bot
+process.on('exit', () => {
+  bot?.kill('SIGKILL')
+  rmSync(home, { recursive: true, maxRetries: 3 })
+})
 
-/** The code with which a person adds another device. */
-async function codeOf(person) {
-  for (const words of ['Settings and account', 'Devices', 'Link a device']) await person.press(words)
-  const shown = await person.page.waitForSelector('.card .code:not(:empty)')
-  const code = await shown.evaluate((element) => element.textContent)
-  for (let step = 0; step < 3; step++) await person.press('Back')
-  return code.replaceAll(' ', '')
-}
+const codeOf = async (person) => (await person.linkCode()).replaceAll(' ', '')
 
 await play(async () => {
-  const ann = await Person.arrive('Ann', annsPhone, url)
-  const bob = await Person.arrive('Bob', bobsPhone, url)
-  await ann.signUp()
-  await bob.signUp()
+  const [ann, bob] = await annAndBob()
 
   writeFileSync(path.join(home, 'bot.mjs'), printed('bot.mjs'))
   const install = ['install', '--no-audit', '--no-fund', '--prefix', home, `${url}/roost-client.tgz`]
@@ -58,8 +52,4 @@ await play(async () => {
   await window.waitForFunction(() => document.body.innerText.includes('You said: Good morning'))
   const lines = await window.$$eval('li', (all) => all.map((each) => each.textContent.trim()))
   assert.equal(lines.length, 2, lines.join('; '))
-}).finally(() => {
-  bot?.kill()
-  rmSync(home, { recursive: true })
 })
-process.exit()

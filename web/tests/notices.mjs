@@ -1,12 +1,11 @@
 // A message arrives while the chat is closed: notices.mjs URL PHONE PHONE
 //
-// The caller answers on standard input, with a line "PHONE PIN" for each text message. The browser gets its push message from here instead of
-// from its maker's service.
+// The browser gets its push message from here instead of from its maker's service.
 
 import assert from 'node:assert/strict'
-import { browser, Person, play } from './people.mjs'
+import { annAndBob, play } from './people.mjs'
 
-const [, , url, annsPhone, bobsPhone] = process.argv
+const [, , url] = process.argv
 
 /** The notifications that a browser shows. */
 const shown = (page) =>
@@ -16,14 +15,10 @@ const shown = (page) =>
   })
 
 await play(async () => {
-  const ann = await Person.arrive('Ann', annsPhone, url)
-  const bob = await Person.arrive('Bob', bobsPhone, url)
-  await ann.signUp()
-  await bob.signUp()
-  await bob.introduce('Bob')
+  const [ann, bob] = await annAndBob()
   await bob.find(ann.phone)
   await bob.say('Are you there?')
-  await ann.open('Are you there?')
+  await ann.accept('Are you there?')
   await bob.ticks('Are you there?', 'Read')
 
   const context = ann.page.browserContext()
@@ -56,4 +51,3 @@ await play(async () => {
   await witness.waitForFunction(isNotified, { polling: 100 })
   assert.deepEqual(await shown(witness), ['Bob: Then later'])
 })
-process.exit()

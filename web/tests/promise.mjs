@@ -2,25 +2,21 @@
 //
 // The photograph is stored on its side, and says where it was taken.
 //
-// The caller answers on standard input: a line "PHONE PIN" for each text message, "killed" when the node at URL is dead after the line
-// "kill the node" on standard output, and "started" when it is back after the line "start the node".
+// The caller also answers "killed" when the node at URL is dead after the line "kill the node" on standard output, and "started" when it is
+// back after the line "start the node".
 
 import assert from 'node:assert/strict'
-import { answer, Person, play } from './people.mjs'
+import { annAndBob, answer, play } from './people.mjs'
 
-const [, , url, annsPhone, bobsPhone, photo] = process.argv
+const photo = process.argv[5]
 
 await play(async () => {
-  const ann = await Person.arrive('Ann', annsPhone, url)
-  const bob = await Person.arrive('Bob', bobsPhone, url, { width: 390, height: 844 })
-  await ann.signUp()
-  await bob.signUp()
-  await bob.introduce('Bob')
-  // A number as people write it.
-  await ann.find(bob.phone.replace(/^\+49(\d{3})(\d+)$/, '+49 $1 / $2'))
+  const [ann, bob] = await annAndBob()
+  // A number as people write it at home.
+  await ann.find(bob.phone.replace(/^\+49(\d{3})(\d+)$/, '0$1 / $2'))
   await ann.say('one')
   await ann.ticks('one', 'Delivered')
-  await bob.open('one')
+  await bob.accept('one')
   await ann.ticks('one', 'Read')
 
   // The node that both are connected to dies. Ann writes, and opens the page again at once.
@@ -49,13 +45,13 @@ await play(async () => {
   await ann.page.reload()
   await ann.sees('You are offline')
   await ann.ticks('five', 'Not sent yet')
+  await ann.checkAccess()
   await ann.page.setOfflineMode(false)
   await ann.ticks('five', 'Read')
 
   const all = ['one', 'two', 'three', 'a cup', 'four', 'five']
-  assert.deepEqual(await ann.texts(), all)
-  assert.deepEqual(await bob.texts(), all)
+  await ann.has(all)
+  await bob.has(all)
   console.log('start the node')
   await answer('started')
 })
-process.exit()

@@ -118,10 +118,18 @@ async fn texts_in_a_browser_survive_their_node_and_a_reload() -> Result<()> {
     play("promise.mjs", &built()?, &photo()).await
 }
 
-/// Goal: people make a group, send pictures there, and leave it. Method: two people in Chromium, one of them with the window of a phone.
+/// Goal: people make a group, send pictures there, react, reply, edit and delete, leave it, and join by a link. Method: two people in
+/// Chromium, one of them with a phone.
 #[tokio::test]
 async fn a_group_in_a_browser() -> Result<()> {
     play("group.mjs", &built()?, &photo()).await
+}
+
+/// Goal: tabs and devices of one person lose, double and reorder nothing, and signing out leaves nothing behind. Method: Ann writes from two
+/// tabs, of which the browser stops one, links a second device, and signs it out. Bob uses the back button, and deletes his account.
+#[tokio::test]
+async fn tabs_and_devices_in_a_browser() -> Result<()> {
+    play("devices.mjs", &built()?, Path::new("")).await
 }
 
 /// Goal: the bot and the page of `docs/WEB.md` run as printed. Method: they answer each other, next to the chats of their people.
