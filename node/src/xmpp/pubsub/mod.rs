@@ -1,23 +1,25 @@
 //! What users publish for the clients of others (XEP-0163, a part of XEP-0060), such as the keys of OMEMO. Rooms that a user has
 //! joined (XEP-0402) are published for the own clients only.
 
+mod events;
 mod options;
 mod profile;
 
 use roost_proto::accounts::{ChangeGroupRequest, Profile};
-use roost_proto::peer::{Published, PublishedItem, ReadPublished};
+use roost_proto::peer::{PublishedItem, ReadPublished};
 use roost_proto::storage::{Access, TopicOptions};
-use roost_proto::v1::News;
 use uuid::Uuid;
 
 use self::options::{form as options_form, wanted};
 use super::shared::{Failure, Xmpp, accounts, failure, user};
 use super::xml::{self, Element};
 use super::{messages, ns, rooms};
-use crate::accounts::published::{Item, PROFILE};
+use crate::accounts::published::Item;
 use crate::accounts::{Accounts, Identity};
 use crate::shard::{TOPIC_DEFAULT, TOPIC_PRIVATE};
 use crate::types::UserId;
+
+pub(super) use events::{event, event_of, interests, newest, news};
 
 /// Topics of this server itself begin like this. Clients do not see them.
 const OWN_PREFIX: &str = "roost:";
@@ -406,98 +408,6 @@ fn item_element(namespace: &'static str, item: PublishedItem) -> Element {
         .holding_all(payload)
 }
 
-/// The newest items of these topics, for a client that is interested in them and was away.
-pub(super) async fn newest(
-    xmpp: &Xmpp,
-    by: &Identity,
-    of: &UserId,
-    topics: &[String],
-) -> Vec<Element> {
-    if topics.is_empty() {
-        return Vec::new();
-    }
-    let wanted = ReadPublished {
-        items_max: 1,
-        topics: topics.to_vec(),
-        ..profile::request()
-    };
-    let read = match accounts(xmpp) {
-        Ok(accounts) => accounts.published(by, of, wanted).await,
-        Err(_) => return Vec::new(),
-    };
-    let Published {
-        topics: own,
-        profile,
-    } = read.unwrap_or_default();
-    let spoken = own.into_iter().filter(|topic| {
-        let options = topic.options.unwrap_or(TOPIC_DEFAULT);
-        !options.is_quiet && !topic.items.is_empty()
-    });
-    let profile = profile.unwrap_or_default();
-    let shown = topics.iter().filter_map(|topic| {
-        let item = profile::shown(topic, &profile)?;
-        Some(event(xmpp, of, topic, vec![item]))
-    });
-    spoken
-        .map(|topic| event(xmpp, of, &topic.name, topic.items))
-        .chain(shown)
-        .collect()
-}
-
-/// What a client is told of news that it is interested in.
-pub(super) async fn news(
-    xmpp: &Xmpp,
-    by: &Identity,
-    of: &UserId,
-    news: News,
-    interests: &[String],
-) -> Vec<Element> {
-    if news.topic == PROFILE {
-        let topics = profile::NEWS.map(str::to_owned);
-        let topics = topics.into_iter().filter(|topic| interests.contains(topic));
-        return newest(xmpp, by, of, &topics.collect::<Vec<_>>()).await;
-    }
-    if news.is_deleted {
-        let gone = if news.item.is_empty() {
-            Element::new(ns::PUBSUB_EVENT, "delete").with("node", news.topic)
-        } else {
-            let gone = Element::new(ns::PUBSUB_EVENT, "retract").with("id", news.item);
-            Element::new(ns::PUBSUB_EVENT, "items")
-                .with("node", news.topic)
-                .holding(gone)
-        };
-        return vec![event_of(xmpp, of, gone)];
-    }
-    let Ok(accounts) = accounts(xmpp) else {
-        return Vec::new();
-    };
-    let found = items(accounts, by, of, &news.topic, vec![news.item], 0).await;
-    let found = found.unwrap_or_default();
-    if found.is_empty() {
-        Vec::new()
-    } else {
-        vec![event(xmpp, of, &news.topic, found)]
-    }
-}
-
-pub(super) fn event(xmpp: &Xmpp, of: &UserId, topic: &str, items: Vec<PublishedItem>) -> Element {
-    let items = items.into_iter();
-    let items = items.map(|item| item_element(ns::PUBSUB_EVENT, item));
-    let items = Element::new(ns::PUBSUB_EVENT, "items")
-        .with("node", topic)
-        .holding_all(items);
-    event_of(xmpp, of, items)
-}
-
-/// The stream adds the recipient.
-pub(super) fn event_of(xmpp: &Xmpp, of: &UserId, content: Element) -> Element {
-    Element::new(ns::CLIENT, "message")
-        .with("type", "headline")
-        .with("id", Uuid::new_v4().to_string())
-        .with("from", xmpp.address(of.as_str()))
-        .holding(Element::new(ns::PUBSUB_EVENT, "event").holding(content))
-}
-
 async fn options_of(
     accounts: &Accounts,
     by: &Identity,
@@ -520,18 +430,6 @@ async fn options_of(
 fn no_topic(topic: &str) -> Failure {
     ("item-not-found", format!("{topic} is not there"))
 }
-
-/// The topics that a client wants to hear of, from what it says about itself (XEP-0163, section 4.2).
-pub(super) fn interests(about: &Element) -> Vec<String> {
-    let features = about
-        .children()
-        .filter_map(|feature| feature.attribute("var"));
-    let topics = features.filter_map(|feature| feature.strip_suffix("+notify"));
-    topics.take(INTERESTS_MAX).map(str::to_owned).collect()
-}
-
-/// Topics that one client may hear of.
-const INTERESTS_MAX: usize = 32;
 
 #[cfg(test)]
 mod tests {
@@ -590,12 +488,5 @@ mod tests {
         assert!(!ask(ns::PUBSUB, "<publish node='keys'><item/></publish>"));
         assert!(!ask(ns::PUBSUB_OWNER, "<delete node='keys'/>"));
         assert!(!ask(ns::PUBSUB_OWNER, "<configure node='keys'/>"));
-    }
-
-    #[test]
-    fn a_client_says_what_it_wants_to_hear() {
-        let about = "<query xmlns='http://jabber.org/protocol/disco#info'><identity category='client'/>\
-                     <feature var='urn:a'/><feature var='urn:b+notify'/></query>";
-        assert_eq!(interests(&xml::parse(about, 1000).unwrap()), ["urn:b"]);
     }
 }
