@@ -19,9 +19,7 @@ pub fn xmpp_stream(input: &[u8]) {
         let Item::Element(element) = item else {
             continue;
         };
-        let mut text = String::new();
-        element.write("", &mut text);
-        let again = xml::parse(&text, usize::MAX);
+        let again = xml::parse(&element.to_xml(), usize::MAX);
         assert_eq!(again.as_ref(), Ok(&element), "an element changes");
         if let Some(question) = element.children().next().filter(|_| element.name() == "iq") {
             for whom in [Asks::Account, Asks::Other("c@d"), Asks::Room("e@f")] {
@@ -36,8 +34,7 @@ pub fn xmpp_stream(input: &[u8]) {
                 body: message.body.into(),
                 ..Envelope::default()
             };
-            let mut text = String::new();
-            messages::message(&envelope, "a@b", "c@d/e", BYTES_MAX).write("", &mut text);
+            let text = messages::message(&envelope, "a@b", "c@d/e", BYTES_MAX).to_xml();
             assert!(xml::parse(&text, usize::MAX).is_ok(), "{text}");
         }
     }

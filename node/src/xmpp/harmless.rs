@@ -107,11 +107,8 @@ pub(super) fn pack<'e>(
 ) -> String {
     let mut all = Element::new(ns::CLIENT, "payload").holding_all(elements.cloned());
     all.keep(is_harmless);
-    let mut payload = String::new();
-    if all.children().next().is_some() {
-        all.write("", &mut payload);
-    }
-    payload
+    let first = all.children().next();
+    first.map(|_| all.to_xml()).unwrap_or_default()
 }
 
 /// The elements of a payload. Its sender has vouched for nothing: he may have used a native client.

@@ -229,15 +229,20 @@ pub(super) fn tick(
 
 /// Answers a question (RFC 6120, section 8.2.3).
 pub(super) fn answer(question: &Element, to: &str, content: Option<Element>) -> Element {
-    let mut answer = Element::new(ns::CLIENT, "iq")
-        .with("type", "result")
+    in_return(question, "iq", "result", to).holding_all(content)
+}
+
+/// An empty stanza with the id of `stanza`, from the address that `stanza` was sent to.
+fn in_return(stanza: &Element, name: &'static str, kind: &str, to: &str) -> Element {
+    let mut answer = Element::new(ns::CLIENT, name)
+        .with("type", kind)
         .with("to", to);
-    for (name, given) in [("id", "id"), ("from", "to")] {
-        if let Some(value) = question.attribute(given) {
-            answer = answer.with(name, value);
+    for (known, given) in [("id", "id"), ("from", "to")] {
+        if let Some(value) = stanza.attribute(given) {
+            answer = answer.with(known, value);
         }
     }
-    answer.holding_all(content)
+    answer
 }
 
 /// The condition for a topic that has other options than the client expects (XEP-0060, section 7.1.5).
@@ -255,14 +260,6 @@ pub(super) fn failed(
         "presence" => "presence",
         _ => "message",
     };
-    let mut answer = Element::new(ns::CLIENT, name)
-        .with("type", "error")
-        .with("to", to);
-    for (known, given) in [("id", "id"), ("from", "to")] {
-        if let Some(value) = stanza.attribute(given) {
-            answer = answer.with(known, value);
-        }
-    }
     let kind = match condition {
         "resource-constraint" | "remote-server-timeout" => "wait",
         "not-acceptable" | "bad-request" => "modify",
@@ -279,7 +276,7 @@ pub(super) fn failed(
         .holding(Element::new(ns::STANZA_ERRORS, condition))
         .holding_all(text)
         .holding_all(special);
-    answer.holding(error)
+    in_return(stanza, name, "error", to).holding(error)
 }
 
 #[cfg(test)]

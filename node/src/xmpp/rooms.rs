@@ -295,8 +295,7 @@ pub(super) fn bookmark(room: String, name: &str, own: &str) -> PublishedItem {
         .with("name", name)
         .with("autojoin", "true")
         .holding(Element::new(ns::BOOKMARKS, "nick").saying(nickname(own)));
-    let mut payload = String::new();
-    conference.write("", &mut payload);
+    let payload = conference.to_xml();
     PublishedItem { id: room, payload }
 }
 

@@ -218,8 +218,7 @@ impl Web {
     }
 
     fn put_alone(&mut self, element: &Element) {
-        let mut text = String::new();
-        element.write("", &mut text);
+        let text = element.to_xml();
         self.output_bytes += text.len();
         self.output.push_back(text.into());
     }

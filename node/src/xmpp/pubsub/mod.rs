@@ -346,14 +346,10 @@ async fn publish(
         }
         None => None,
     };
-    let mut text = String::new();
-    if let Some(payload) = payload {
-        payload.write("", &mut text);
-    }
     let item = Item {
         topic,
         id: id.unwrap_or_default(),
-        payload: text,
+        payload: payload.map(Element::to_xml).unwrap_or_default(),
     };
     accounts.publish(by, item, options).await.map_err(failure)?;
     Ok(answer)
@@ -396,9 +392,8 @@ fn private_id(content: &Element) -> String {
 }
 
 fn item(id: String, payload: &Element) -> PublishedItem {
-    let mut text = String::new();
-    payload.write("", &mut text);
-    PublishedItem { id, payload: text }
+    let payload = payload.to_xml();
+    PublishedItem { id, payload }
 }
 
 fn item_element(namespace: &'static str, item: PublishedItem) -> Element {

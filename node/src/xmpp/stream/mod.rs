@@ -33,7 +33,7 @@ use super::end::End;
 use super::groups::Due;
 use super::login::Login;
 use super::received::{self, Change, Received};
-use super::shared::{Xmpp, normal};
+use super::shared::{Failure, Xmpp, normal};
 use super::stanzas::{OPEN_MAX, Stanzas};
 use super::ticks::{Message, Ticks};
 use super::unacked::Unacked;
@@ -120,6 +120,13 @@ enum Outcome {
     Entered(UserId, u64, Vec<Element>),
     /// The client is here: it gets these stanzas, and the ticks that it lacked when its last stream ended.
     Began(Vec<Element>, String),
+}
+
+impl Outcome {
+    /// The client at the address `to` gets an error for its stanza.
+    fn failed(stanza: &Element, to: &str, (condition, why): Failure) -> Self {
+        Self::Answer(vec![messages::failed(stanza, to, condition, Some(&why))])
+    }
 }
 
 /// How the client can resume the stream.

@@ -11,7 +11,7 @@ use crate::types::UserId;
 use crate::xmpp::end::End;
 use crate::xmpp::wire::Wire;
 use crate::xmpp::xml::Element;
-use crate::xmpp::{messages, ns, people, pubsub, received, shared};
+use crate::xmpp::{ns, people, pubsub, received, shared};
 
 /// Presences that are held for a client. Further ones are lost.
 const HELD_MAX: usize = 4096;
@@ -56,10 +56,7 @@ impl Stream {
             let to = stanza.attribute("to").unwrap_or_default();
             match people::subscribe(&xmpp, &by, to, step).await {
                 Ok(()) => Outcome::Done,
-                Err((condition, why)) => {
-                    let failed = messages::failed(&stanza, &full, condition, Some(&why));
-                    Outcome::Answer(vec![failed])
-                }
+                Err(failure) => Outcome::failed(&stanza, &full, failure),
             }
         });
         Ok(())

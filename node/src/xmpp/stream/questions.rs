@@ -111,8 +111,7 @@ impl Stream {
         let (xmpp, by) = (Arc::clone(&self.xmpp), self.identity.clone());
         let full = self.received.full.clone();
         self.handle(async move {
-            let mut stanza = String::new();
-            iq.write("", &mut stanza);
+            let stanza = iq.to_xml();
             let fits = stanza.len() <= QUERY_BYTES_MAX && iq.children().all(harmless::in_query);
             let bytes = stanza.len();
             let query = signal::Signal::Query(Query {

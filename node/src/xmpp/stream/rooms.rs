@@ -117,10 +117,7 @@ impl Stream {
         self.handle(async move {
             match rooms::apply(&xmpp, &by, &group, change).await {
                 Ok(()) => Outcome::Done,
-                Err((condition, why)) => {
-                    let failed = messages::failed(&stanza, &full, condition, Some(&why));
-                    Outcome::Answer(vec![failed])
-                }
+                Err(failure) => Outcome::failed(&stanza, &full, failure),
             }
         });
     }
@@ -135,10 +132,7 @@ impl Stream {
         self.handle(async move {
             match rooms::enter(&xmpp, &by, &stanza, &full).await {
                 Ok((group, newest, stanzas)) => Outcome::Entered(group, newest, stanzas),
-                Err((condition, why)) => {
-                    let failed = messages::failed(&stanza, &full, condition, Some(&why));
-                    Outcome::Answer(vec![failed])
-                }
+                Err(failure) => Outcome::failed(&stanza, &full, failure),
             }
         });
     }

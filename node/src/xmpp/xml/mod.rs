@@ -151,6 +151,13 @@ impl Element {
         own + attributes.sum::<usize>() + content.sum::<usize>()
     }
 
+    /// The element as a text of its own, with its namespace.
+    pub(crate) fn to_xml(&self) -> String {
+        let mut text = String::new();
+        self.write("", &mut text);
+        text
+    }
+
     /// Appends the element to `out`, where elements without a declaration are in the namespace `outer`.
     pub(crate) fn write(&self, outer: &str, out: &mut String) {
         // Clients look for these names with their usual prefix.

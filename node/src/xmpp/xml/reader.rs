@@ -342,9 +342,7 @@ mod tests {
         );
         let stream = parse(&within, 1000).unwrap();
         assert_eq!(stream.children().next(), Some(&element));
-        let mut alone = String::new();
-        element.write("", &mut alone);
-        assert_eq!(parse(&alone, 1000), Ok(element));
+        assert_eq!(parse(&element.to_xml(), 1000), Ok(element));
     }
 
     #[test]
