@@ -95,67 +95,6 @@ async fn a_gap_is_filled_from_the_expected_position() {
     assert_eq!(answers(handles).await, "a:1 b:2 c:3");
 }
 
-/// The server has forgotten the chain. The client uses a new one, from position 1, in order and with the same ids.
-#[tokio::test]
-async fn an_unknown_chain_is_replaced() {
-    let mut server = Server::start().await;
-    let client = server.client();
-    let handles = send(&client, "abc").await;
-    let mut session = server.welcome().await;
-    let (_, sends) = session.hear_sends(3).await;
-    session.accept(&sends[0], 1).await;
-    session.refuse(&sends[1], error(Code::UnknownChain)).await;
-    session.refuse(&sends[2], error(Code::UnknownChain)).await;
-    let (words, again) = session.hear_sends(2).await;
-    assert_eq!(words, "b1 c2");
-    assert_ne!(again[0].chain, sends[0].chain);
-    assert_eq!(again[0].chain, again[1].chain);
-    for (seq, send) in (2..).zip(&again) {
-        session.accept(send, seq).await;
-    }
-    assert_eq!(answers(handles).await, "a:1 b:2 c:3");
-    // Later messages stay on the new chain.
-    let more = send(&client, "d").await;
-    let (words, next) = session.hear_sends(1).await;
-    assert_eq!((words.as_str(), next[0].chain), ("d3", again[0].chain));
-    session.accept(&next[0], 4).await;
-    assert_eq!(answers(more).await, "d:4");
-}
-
-/// Stored answers of an earlier run, and refusals before the shard, take no position. The server then expects a
-/// position before the first unanswered message.
-#[tokio::test]
-async fn positions_that_were_never_taken_start_a_new_chain() {
-    let mut server = Server::start().await;
-    let client = server.client();
-    let handles = send(&client, "abc").await;
-    let mut session = server.welcome().await;
-    let (_, sends) = session.hear_sends(3).await;
-    session.refuse(&sends[0], error(Code::TooLarge)).await;
-    session.refuse(&sends[1], gap(1)).await;
-    session.refuse(&sends[2], gap(1)).await;
-    let (words, again) = session.hear_sends(2).await;
-    assert_eq!(words, "b1 c2");
-    assert_ne!(again[0].chain, sends[0].chain);
-    session.accept(&again[0], 1).await;
-    session.accept(&again[1], 2).await;
-    assert_eq!(answers(handles).await, "a:TOO_LARGE b:1 c:2");
-}
-
-#[tokio::test]
-async fn the_pipeline_goes_on_behind_a_refusal() {
-    let mut server = Server::start().await;
-    let client = server.client();
-    let handles = send(&client, "abc").await;
-    let mut session = server.welcome().await;
-    let (_, sends) = session.hear_sends(3).await;
-    session.accept(&sends[0], 1).await;
-    session.refuse(&sends[1], error(Code::QueueFull)).await;
-    session.accept(&sends[2], 2).await;
-    assert_eq!(answers(handles).await, "a:1 b:QUEUE_FULL c:2");
-    session.hear_nothing_for(Duration::from_millis(60)).await;
-}
-
 /// A stalled conversation does not stop another one.
 #[tokio::test]
 async fn conversations_stand_still_alone() {
@@ -304,23 +243,6 @@ async fn an_id_waits_for_its_answer_once() {
     session.accept(&sends[0], 1).await;
     assert_eq!(answers(handles).await, "a:1 a:1");
     session.hear_nothing_for(Duration::from_millis(60)).await;
-}
-
-/// The clock was measured at a node whose clock is wrong. The client connects again, measures again, and keeps the id.
-#[tokio::test]
-async fn a_clock_ahead_is_measured_again() {
-    let mut server = Server::start().await;
-    let client = server.client();
-    let handles = send(&client, "a").await;
-    let mut session = server.welcome().await;
-    let (_, sends) = session.hear_sends(1).await;
-    session.refuse(&sends[0], error(Code::ClockAhead)).await;
-    let mut session = server.welcome().await;
-    let (words, again) = session.hear_sends(1).await;
-    assert_eq!(words, "a1");
-    assert!(again[0].sent_at_ms <= 1_000_000);
-    session.accept(&again[0], 1).await;
-    assert_eq!(answers(handles).await, "a:1");
 }
 
 #[tokio::test]

@@ -4,4 +4,5 @@ mod incoming;
 mod messages;
 mod server;
 mod sessions;
+mod situations;
 mod ticking;

@@ -57,23 +57,6 @@ async fn receipts_settle_what_is_open() {
     }
 }
 
-/// A receipt can arrive before the answer to its message.
-#[tokio::test]
-async fn a_receipt_before_its_answer_counts() {
-    let (_server, client, mut session) = watching().await;
-    session.watching().await;
-    // An answer behind the notice shows that the client has handled the notice.
-    sent(&client, &mut session, "a", 1).await;
-    let options = SendOptions::default().id("b");
-    let handle = client.send("bob", "hello", options).await.expect("taken");
-    let send = session.hear_send().await;
-    session.receipt(Status::Delivered, 2).await;
-    session.accept(&send, 2).await;
-    let answer = soon(handle).await.expect("accepted");
-    let settled = soon(client.wait_status(&answer, Status::Delivered)).await;
-    assert_eq!(settled.expect("settled").status, Status::Delivered);
-}
-
 /// Receipts may have been missed before each notice. The client asks for the status of open messages.
 #[tokio::test]
 async fn each_watch_asks_about_what_is_open() {
@@ -192,27 +175,6 @@ async fn a_mark_does_not_hide_an_expiry() {
     assert_eq!(settled.expect("settled").status, Status::Expired);
 }
 
-#[tokio::test]
-async fn an_expired_message_is_told() {
-    let (_server, client, mut session) = watching().await;
-    session.watching().await;
-    sent(&client, &mut session, "a", 1).await;
-    let (_, answer) = sent(&client, &mut session, "b", 2).await;
-    let wait = soon(client.wait_status(&answer, Status::Read));
-    let serve = session.say(server_frame::Frame::Receipts(v1::Receipts {
-        receipts: vec![v1::Receipt {
-            peer: "bob".to_owned(),
-            status: Status::Expired as i32,
-            incarnation: place(0).incarnation,
-            exactly: vec![v1::Range { first: 2, last: 2 }],
-            ..v1::Receipt::default()
-        }],
-        missed_up_to: 0,
-    }));
-    let (settled, ()) = tokio::join!(wait, serve);
-    assert_eq!(settled.expect("settled").status, Status::Expired);
-}
-
 /// Goal: a message that is delivered while an earlier one still waits is reported, and the earlier one is not.
 #[tokio::test]
 async fn a_message_delivered_ahead_of_others_is_told() {
@@ -249,31 +211,6 @@ async fn a_message_delivered_ahead_of_others_is_told() {
     let (first, second, ()) = tokio::join!(first, second, serve);
     assert_eq!(first.expect("settled").status, Status::Expired);
     assert_eq!(second.expect("settled").status, Status::Delivered);
-}
-
-/// Receipts were dropped, or the client was too slow for them. The client asks about open messages, and no watermark
-/// counts for them before the answer.
-#[tokio::test]
-async fn missed_receipts_are_replaced_by_questions_about_open_messages() {
-    let (_server, client, mut session) = watching().await;
-    session.watching().await;
-    sent(&client, &mut session, "a", 1).await;
-    let (_, answer) = sent(&client, &mut session, "b", 2).await;
-    let wait = soon(client.wait_status(&answer, Status::Delivered));
-    let serve = async {
-        let missed = v1::Receipts {
-            receipts: Vec::new(),
-            missed_up_to: 7,
-        };
-        session.say(server_frame::Frame::Receipts(missed)).await;
-        session.receipt(Status::Delivered, 3).await;
-        let question = session.hear_send().await;
-        assert_eq!(question.id, "b");
-        session.answer(&question, Status::Expired, 2).await;
-        session
-    };
-    let (settled, _session) = tokio::join!(wait, serve);
-    assert_eq!(settled.expect("settled").status, Status::Expired);
 }
 
 /// A question that no server can answer any more ends the wait.
