@@ -6,7 +6,6 @@ import { build } from 'esbuild'
 function boxed(styles) {
   return styles
     .replace(/(?<=^|[{}])(:root|body)(?=\{)/g, '.page')
-    .replace(/@media ?(\(max-width:[^)]+\)),([^{]+)(\{.*?\}\})/g, '@media$1$3@media$2$3')
     .replace(/@media ?(?=\(max-width:)/g, '@container ')
     .replace(/(\d*\.?\d+)rem\b/g, (_, rems) => `${rems * 16}px`)
 }

@@ -98,6 +98,11 @@ export function useMessages(chat: string, limit: number, before: number): Messag
   return messages ?? (last?.chat === chat ? last.messages : undefined)
 }
 
+/** A new device lists the groups of its account. If the server does not answer, each one appears with its next message. */
+export async function addGroups(roost: Roost): Promise<void> {
+  for (const { group } of (await roost.accounts.listGroups({})).groups) await roost.change(group, {})
+}
+
 export const isAbout =
   (chat: string) =>
   (change: Change): boolean =>

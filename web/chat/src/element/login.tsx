@@ -5,7 +5,7 @@ import { Code, open, Refusal, type Roost, userOf } from 'roost-client'
 import { Panes } from '../app'
 import { browserName } from '../names'
 import { Icon } from '../parts/icon'
-import { Device, OnScreen, useConnection, useRoost } from '../roost'
+import { addGroups, Device, OnScreen, useConnection, useRoost } from '../roost'
 import { words } from '../words'
 import { texts } from './texts'
 
@@ -95,7 +95,7 @@ function useLogin(token: string | undefined, onRefused: Props['onRefused']): unk
     if (!token) return setFailed(undefined)
     let isOver = false
     const attempt = (): void => {
-      if (!isOver) roost.logIn(token, browserName()).catch(fail)
+      if (!isOver) roost.logIn(token, browserName()).then(() => addGroups(roost).catch(console.warn), fail)
     }
     const fail = (error: unknown): void => {
       if (isOver) return

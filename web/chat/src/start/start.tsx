@@ -1,12 +1,12 @@
 /** The first minutes: is there another device, which number, and its PIN. */
 
 import { type FormEvent, type ReactNode, useEffect, useId, useMemo, useState } from 'react'
-import { Code, type PinRequest, Refusal, type Roost } from 'roost-client'
+import { Code, type PinRequest, Refusal } from 'roost-client'
 import { Brand, Icon } from '../parts/icon'
 import { browserName, spaced } from '../names'
 import { Failure, Field, useWork } from '../parts/room'
 import { goInstead, linkOffered } from '../place'
-import { useRoost } from '../roost'
+import { addGroups, useRoost } from '../roost'
 import { words } from '../words'
 import { countries, countryHere } from './countries'
 
@@ -224,11 +224,6 @@ function LinkHere({ onNext }: { onNext: (step: Step) => void }): ReactNode {
       <Back to={{ is: 'first' }} onNext={onNext} />
     </>
   )
-}
-
-/** A new device lists the groups of its account. If the server does not answer, each one appears with its next message. */
-async function addGroups(roost: Roost): Promise<void> {
-  for (const { group } of (await roost.accounts.listGroups({})).groups) await roost.change(group, {})
 }
 
 /** It ends with a number, because each device of an account has its own name. */

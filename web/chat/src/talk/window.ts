@@ -76,7 +76,9 @@ export function useWindow(chat: string, scroll: RefObject<HTMLElement | null>, a
     const found = wanted.current !== undefined && scroll.current?.querySelector(`[data-order="${wanted.current}"]`)
     if (!found) return
     wanted.current = undefined
-    found.scrollIntoView({ block: 'center' })
+    // `scrollIntoView` would also scroll the page around the element.
+    const middleOf = (box: DOMRect): number => box.top + box.height / 2
+    scroll.current?.scrollBy(0, middleOf(found.getBoundingClientRect()) - middleOf(scroll.current.getBoundingClientRect()))
     keep()
   })
 
