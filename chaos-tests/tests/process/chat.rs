@@ -1,12 +1,14 @@
 //! The chat in a real browser.
 
 use std::fs::{self, File};
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
 use prost::Message as _;
+use roost_chaos_tests::cli::{self, Cli};
 use roost_chaos_tests::lab::{Lab, Setup, until, within};
 use roost_chaos_tests::xmpp::Account;
 use roost_client::wire::accounts::Profile;
@@ -148,6 +150,32 @@ async fn the_examples_for_the_web_run() -> Result<()> {
 #[tokio::test]
 async fn a_closed_chat_shows_what_came() -> Result<()> {
     play("notices.mjs", &built()?, Path::new("")).await
+}
+
+/// Goal: the site of `docs/examples` runs, and its users chat in `<roost-chat>`. A message waits for a first login, a reload adds no
+/// device, and the next user of a browser sees nothing of the last one. Method: three users in two browsers, on a page of another origin.
+#[tokio::test]
+async fn the_users_of_a_site_chat_in_its_page() -> Result<()> {
+    let (modules, files) = (javascript_modules().await?, built()?);
+    // No other test has this address, so the port stays free.
+    let address = TcpListener::bind("127.0.0.80:0")?.local_addr()?;
+    let site = format!("http://{address}");
+    let web = format!("[web]\nfiles = {files:?}\norigins = ['{site}']");
+    let settings = format!("{web}\n[app]\nkeys = '{site}/jwks.json'");
+    let mut lab = Lab::prepare(Setup::nodes(1), |config| config.toml(settings))?;
+    lab.cluster.start_all()?;
+    lab.cluster.wait_ready().await?;
+
+    let words = ["account", "token", "site", "--rights", "users,groups"];
+    let token = Cli::new(&lab.cluster, lab.directory())?.run(&words).await?;
+    let mut browser = Command::new("node");
+    browser
+        .env("ROOST_MODULES", modules)
+        .env("TOKEN", token.expect(cli::OK)?.stdout.trim())
+        .args(["web/tests/site.mjs", &lab.cluster.node(1).web_url(), &site])
+        .kill_on_drop(true);
+    within(3 * LIMIT, "the end of the conversation", run(&mut browser)).await??;
+    lab.pass().await
 }
 
 /// Makes a page with Converse.js, an XMPP client that was not written for Roost.

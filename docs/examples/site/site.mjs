@@ -1,0 +1,73 @@
+// A site with its own accounts, whose users chat through Roost. It needs Node.js and nothing else; see docs/APPS.md.
+
+import { generateKeyPairSync, randomUUID, sign } from 'node:crypto'
+import { createServer } from 'node:http'
+import { text } from 'node:stream/consumers'
+
+const { TOKEN, ROOST = 'http://127.0.0.1:7701', SITE = 'http://127.0.0.1:8080' } = process.env
+
+// The site's own accounts. A real site has a database, and hashes of passwords.
+const users = [
+  { id: 'ann', name: 'Ann Archer', password: 'roses' },
+  { id: 'bob', name: 'Bob Baker', password: 'roses' },
+  { id: 'cleo', name: 'Cleo Carter', password: 'roses' },
+]
+const sessions = new Map()
+
+// 1. Roost learns of the users, so that messages wait for their first login.
+for (const { id, name } of users) await put(`users/${id}`, { name })
+await put('groups/garden', { name: 'The garden club', add: users.map(({ id }) => `user:${id}`) })
+
+async function put(path, body) {
+  const headers = { authorization: `Bearer ${TOKEN}` }
+  const answer = await fetch(`${ROOST}/api/v1/${path}`, { method: 'PUT', headers, body: JSON.stringify(body) })
+  if (!answer.ok) throw new Error(await answer.text())
+}
+
+// 2. The site signs a token for each page. The nodes get the public key from /jwks.json.
+const { publicKey, privateKey } = generateKeyPairSync('ed25519')
+
+function tokenOf({ id, name }) {
+  const claims = { sub: id, name, aud: 'roost', exp: Math.floor(Date.now() / 1000) + 600, jti: randomUUID() }
+  const signed = [{ alg: 'EdDSA' }, claims].map((part) => Buffer.from(JSON.stringify(part)).toString('base64url')).join('.')
+  return `${signed}.${sign(null, Buffer.from(signed), privateKey).toString('base64url')}`
+}
+
+// 3. The page has the element.
+const chatPage = (user) => `
+  <p>Hello, ${user.name}. Write to
+    ${users.filter((other) => other !== user).map(({ id, name }) => `<button value="user:${id}">${name}</button>`).join(' ')}</p>
+  <script src="${ROOST}/roost-chat.js" async></script>
+  <roost-chat id="chat" token="${tokenOf(user)}"></roost-chat>
+  <script>onclick = ({ target }) => target.value && chat.setAttribute('chat', target.value)</script>
+  <form method="post"><p><button>Log out</button></form>`
+
+const loginPage = `
+  <p>Log in as ann, bob or cleo. The password is roses.
+  <form method="post">
+    <label>User <input name="id"></label> <label>Password <input name="password" type="password"></label> <button>Log in</button>
+  </form>`
+
+const head = `<!doctype html><html lang="en"><meta charset="utf-8"><meta name="viewport" content="width=device-width">
+  <title>The garden club</title>
+  <style>
+    html { color-scheme: light dark; max-width: 56rem; margin: auto; font-family: system-ui }
+    button, input { font: inherit; padding: 0.3rem 0.8rem }
+    roost-chat { height: 32rem; border: 1px solid #8884; border-radius: 1rem }
+  </style>
+  <h1>The garden club</h1>`
+
+const { hostname, port } = new URL(SITE)
+createServer(async (request, response) => {
+  if (request.url === '/jwks.json') return response.end(JSON.stringify({ keys: [publicKey.export({ format: 'jwk' })] }))
+  const session = /\bsession=([\w-]+)/.exec(request.headers.cookie)?.[1]
+  if (request.method === 'POST') {
+    const form = new URLSearchParams(await text(request).catch(() => ''))
+    const next = randomUUID()
+    sessions.delete(session)
+    sessions.set(next, users.find(({ id, password }) => id === form.get('id') && password === form.get('password')))
+    return response.writeHead(303, { location: '/', 'set-cookie': `session=${next}; HttpOnly; SameSite=Lax` }).end()
+  }
+  const user = sessions.get(session)
+  response.writeHead(200, { 'content-type': 'text/html', 'cache-control': 'no-store' }).end(head + (user ? chatPage(user) : loginPage))
+}).listen(port, hostname, () => console.log(`The site is at ${SITE}`))
