@@ -79,7 +79,8 @@ fn pass(step: &mut Step<'_, '_>, name: &str, budget: &mut usize) -> Result<bool,
             next_ms => next_ms.min(again_ms),
         };
     }
-    if !gone.is_empty() {
+    if let Some(last) = gone.last() {
+        user.expired_seq = user.expired_seq.max(last.seq);
         entries::remove(step, name, &mut user, &gone)?;
         close_head(step, name, &mut user)?;
         queue::settle(step, name, &mut user)?;

@@ -11,7 +11,6 @@ import { type Answer, Bot } from './bot.js'
 import { textOf } from './core/body.js'
 import { chatOf, remove } from './core/chats.js'
 import { load } from './core/files.js'
-import { noteOtherDevice } from './core/gaps.js'
 import { keepContact } from './core/inbox.js'
 import { type Attachment, type Draft, giveUpSent, write, writeAgain } from './core/outbox.js'
 import { type Account, type Chat, keep, type Message, type Person, type Reader, type Store, value, type Writer } from './core/store.js'
@@ -136,7 +135,6 @@ export class Roost {
   async link(user: string, code: string, deviceName: string): Promise<Account> {
     const key = await this.#keyFor(user)
     const { device } = await this.accounts.linkDevice({ user, code, deviceName, key })
-    await this.#options.store.write(noteOtherDevice)
     return this.#enter({ user, device, key, deviceName })
   }
 
@@ -156,7 +154,6 @@ export class Roost {
     const deviceName = `${name}-${await endingOf(known)}`
     const answer = await this.accounts.tokenLogin({ token, deviceName, key: known })
     if (answer.user !== user) throw new Error(OTHER_USER)
-    if (answer.device > 1) await this.#options.store.write(noteOtherDevice)
     return this.#enter({ user, device: answer.device, key: known, deviceName })
   }
 

@@ -7,7 +7,6 @@
 
 import { toBinary } from '@bufbuild/protobuf'
 import { decoded, outgoing } from './core/body.js'
-import { expectEchoes, opened } from './core/gaps.js'
 import { takeEntries } from './core/inbox.js'
 import { answered, stamp } from './core/outbox.js'
 import { covers, type Cursor, type Effect, fromWire, type Login, type Outgoing, Session } from './core/session.js'
@@ -139,7 +138,6 @@ export class Connection {
     this.#state = 'open'
     this.#acknowledged = welcome.cursor && fromWire(welcome.cursor)
     this.#enqueue(async () => {
-      await store.write((rows) => opened(rows, welcome))
       await this.#sendWaiting()
       for (const chat of await store.read((rows) => rows.scan('chats'))) await this.#markRead(chat)
     })
@@ -163,7 +161,7 @@ export class Connection {
 
   async #stamp(to: string, messages: Outgoing[]): Promise<void> {
     if (this.#state === 'ended') return
-    const kept = await this.#options.store.write((rows) => stamp(rows, messages, Date.now()))
+    const kept = await this.#options.store.write((rows) => stamp(rows, messages))
     this.#perform(this.#session.stamped(to, kept, Date.now()))
   }
 
@@ -196,7 +194,6 @@ export class Connection {
     if (unread > 0 || isAsking || lastFrom.order <= Math.max(isReadTo, this.#marked.get(id) ?? 0)) return
     if (!this.#acknowledged || !covers(this.#acknowledged, lastFrom.at)) return void this.#unmarked.add(id)
     this.#marked.set(id, lastFrom.order)
-    await this.#options.store.write((rows) => expectEchoes(rows, 1, Date.now()))
     this.#perform([this.#session.markRead(id, lastFrom.at, lastFrom.place)])
   }
 

@@ -2,7 +2,6 @@ import assert from 'node:assert/strict'
 import { beforeEach, test } from 'node:test'
 import 'fake-indexeddb/auto'
 import { create, type MessageInitShape, toBinary } from '@bufbuild/protobuf'
-import { expectEchoes, noteOtherDevice, opened } from '../src/core/gaps.js'
 import { takeEntries } from '../src/core/inbox.js'
 import { answered, type Draft, write, writeAgain } from '../src/core/outbox.js'
 import { type Account, keep, type Message, ROOST_CHAT, type Store, value } from '../src/core/store.js'
@@ -19,7 +18,6 @@ import {
   Relation,
   SendAnswerSchema,
   Status,
-  WelcomeSchema,
 } from '../src/gen/roost/v1/messaging_pb.js'
 import { openIndexedDb } from '../src/indexeddb.js'
 
@@ -217,28 +215,18 @@ test('news about the account, and members that do not get a message, are shown',
   await assert.rejects(queue({ is: 'text', text: 'hello' }, 'id', ROOST_CHAT))
 })
 
-/** The entries 1 and 2 are missing, and 3 comes. The device began at the server's time 4. */
-const holes = [
-  { name: 'in the first session', sessions: 1, isGap: false },
-  { name: 'before a message that is older than the device', sentAtMs: 3n, isGap: false },
-  { name: 'in a later session', isGap: true },
-  { name: 'where the other devices have taken two own messages', echoes: 2, hasOthers: true, isGap: false },
-  { name: 'beyond the one own message', echoes: 1, hasOthers: true, isGap: true },
-  { name: 'of an only device, which gets no copies', echoes: 2, isGap: true },
-]
-
-for (const { name, sessions = 2, sentAtMs = 5n, echoes = 0, hasOthers, isGap } of holes) {
-  test(`two holes ${name} are ${isGap ? 'a' : 'no'} gap`, async () => {
-    await store.write(async (rows) => {
-      const welcome = create(WelcomeSchema, { serverTimeMs: 4n, cursor: { incarnation: 1n } })
-      for (let session = 0; session < sessions; session++) await opened(rows, welcome)
-      await expectEchoes(rows, echoes, 0)
-      if (hasOthers) await noteOtherDevice(rows)
-    })
-    await receive(3, text('three', { sentAtMs }))
-    assert.deepEqual(await shown(ROOST_CHAT), isGap ? ['gap'] : [])
-  })
-}
+test('a skipped range is a gap, unless it holds own messages or was passed before', async () => {
+  const take = (first: bigint, isOwn: boolean) => {
+    const skipped = [{ first, last: first + 1n }]
+    const frame = create(EntriesSchema, { incarnation: 1n, skipped, own: isOwn ? skipped : [] })
+    return store.write((rows) => takeEntries(rows, account, frame, 1_000))
+  }
+  await take(1n, true)
+  await take(1n, false)
+  assert.deepEqual(await shown(ROOST_CHAT), [])
+  await take(3n, false)
+  assert.deepEqual(await shown(ROOST_CHAT), ['gap'])
+})
 
 test('strangers are asked for, and friends are not', async () => {
   const contact = { user: '+4915100000003', isListed: true, sees: true }

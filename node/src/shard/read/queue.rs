@@ -25,6 +25,8 @@ pub struct Slice {
     /// Seqs between the start of the read and `next_seq` that have no entry any more: it has expired, was evicted, or
     /// every device has acknowledged it.
     pub skipped: Vec<Range>,
+    /// No entry beyond this one has expired, was evicted or lost, or is acknowledged by all devices. Only set with skipped ranges.
+    missed_seq: u64,
     /// Where the next read starts. This is the queue's end if there is nothing more.
     pub next_seq: u64,
     /// The read stopped at a bound, so there may be more entries.
@@ -38,6 +40,25 @@ impl Reader<'_> {
     /// # Errors
     /// As [`Reader::applied`].
     pub fn entries(
+        &self,
+        name: &str,
+        from_seq: u64,
+        entries_max: usize,
+        bytes_max: u64,
+    ) -> Result<Slice, Error> {
+        let mut slice = self.slice(name, from_seq, entries_max, bytes_max)?;
+        // The user's row is read again after the entries, so that it knows of all that were deleted in between.
+        if !slice.skipped.is_empty() {
+            slice.missed_seq = self.user(name)?.map_or(u64::MAX, |user| {
+                let lost_seq = user.lost.last().map_or(0, |range| range.last);
+                let gone_seq = user.expired_seq.max(user.evicted_seq);
+                gone_seq.max(lost_seq).max(user.done_seq)
+            });
+        }
+        Ok(slice)
+    }
+
+    fn slice(
         &self,
         name: &str,
         from_seq: u64,
@@ -146,7 +167,8 @@ impl Reader<'_> {
 }
 
 impl Slice {
-    /// Removes the copies of messages that this device itself has sent, and adds their seqs to `own`, which holds lower ones.
+    /// Removes the copies of messages that this device itself has sent, and adds their seqs to `own`, which holds lower ones. Skipped
+    /// ranges beyond all that were missed are such copies, too: they were deleted when the other devices had them.
     pub fn take_own(&mut self, device: DeviceId, own: &mut Vec<Range>) {
         self.entries.retain(|(seq, entry)| {
             let envelope = entry.envelope.as_ref();
@@ -156,6 +178,14 @@ impl Slice {
                 delivered::extend(own, *seq);
             }
             !is_own
+        });
+        let is_own = |range: &mut Range| range.first > self.missed_seq;
+        own.extend(self.skipped.extract_if(.., is_own));
+        own.sort_unstable_by_key(|range| range.first);
+        own.dedup_by(|next, range| {
+            let touches = range.last + 1 == next.first;
+            range.last = if touches { next.last } else { range.last };
+            touches
         });
     }
 

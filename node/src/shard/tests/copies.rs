@@ -3,7 +3,7 @@
 use prost::Message as _;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::outbox_item::Content;
-use roost_proto::storage::{MessageCopy, OutboxHead, Read, Send, SendItem};
+use roost_proto::storage::{Expire, MessageCopy, OutboxHead, Read, Send, SendItem};
 use roost_proto::v1::{Code, Cursor, Notice, Range, ReadNotice, Status, notice};
 
 use super::harness::*;
@@ -86,6 +86,32 @@ fn a_copy_reaches_the_other_devices_and_is_deleted_when_they_have_it() {
     );
     assert_eq!(shard.ack("alice", PHONE.0, 1), Ok((1, false)));
     assert_eq!(shard.user("alice").entries, 0);
+}
+
+/// Regression: a device that came back was told that messages were missing, where the other devices had only taken its own copies.
+#[test]
+fn deleted_copies_are_no_gap_but_expired_messages_are() {
+    let mut shard = shard();
+    let short_lived = SendItem {
+        ttl_ms: DAY_MS,
+        ..item(2)
+    };
+    assert_eq!(shard.say("bob", "alice", item(1)), Ok(Status::Accepted));
+    assert_eq!(shard.say("bob", "alice", short_lived), Ok(Status::Accepted));
+    assert_eq!(shard.say("bob", "alice", item(3)), Ok(Status::Accepted));
+    assert_eq!(say(&mut shard, "carol", item(1)), Ok(Status::Accepted));
+    shard.pump();
+    shard.now_ms += DAY_MS;
+    let users = vec!["alice".into()];
+    assert_eq!(shard.done(Command::Expire(Expire { users })), Ok(false));
+    assert_eq!(shard.ack("alice", LAPTOP.0, 4), Ok((4, false)));
+    assert_eq!(shard.seqs("alice"), [1, 3]);
+
+    let read = shard.read().entries("alice", 1, usize::MAX, u64::MAX);
+    let (mut slice, mut own) = (read.unwrap(), Vec::new());
+    slice.take_own(PHONE, &mut own);
+    assert_eq!(slice.skipped, [Range { first: 2, last: 2 }]);
+    assert_eq!(own, [Range { first: 4, last: 4 }]);
 }
 
 /// Alice's phone marks the messages of Bob as read.

@@ -19,7 +19,6 @@ import {
 import { contentOf, decoded } from './body.js'
 import { chatOf, newest, nextOrder, putPlace, quoted, refer, referred } from './chats.js'
 import { expect } from './files.js'
-import { hasGap, noteOtherDevice } from './gaps.js'
 import { covers, type Cursor, fromWire } from './session.js'
 import {
   type About,
@@ -53,7 +52,7 @@ export async function takeEntries(rows: Writer, account: Account, frame: Entries
     if (chat) chats.push(chat)
   }
   for (const range of frame.skipped) last = Math.max(last, Number(range.last))
-  if (await hasGap(rows, frame, before, last, nowMs)) chats.push(await showGap(rows, nowMs))
+  if (hasGap(frame, before?.seq ?? 0)) chats.push(await showGap(rows, nowMs))
   const cursor = { incarnation, seq: last }
   keep(rows, 'cursor', cursor)
   return { cursor, chats }
@@ -88,7 +87,6 @@ class Arrival {
     const { kind, group, to, from, device } = this.envelope
     // A message to oneself also comes to the device that has sent it.
     if (this.#isMine && device === this.account.device) return undefined
-    if (this.#isMine) await noteOtherDevice(this.rows)
     if (kind === Kind.NOTICE) return this.#notice()
     const chat = group || to || from
     return chat ? this.#message(chat) : undefined
@@ -151,7 +149,6 @@ class Arrival {
         return readElsewhere(this.rows, notice.value)
       case 'deviceAdded':
       case 'deviceRemoved':
-        await noteOtherDevice(this.rows)
         return this.#accountChanged(notice.case === 'deviceAdded' ? 'device-added' : 'device-removed', notice.value)
       case 'lockChanged':
         return this.#accountChanged(notice.value.isSet ? 'lock-set' : 'lock-removed', notice.value)
@@ -189,6 +186,11 @@ function show(rows: Writer, chat: Chat, message: Message): string {
   rows.put('messages', message)
   rows.put('chats', { ...chat, last: message.order, atMs: message.atMs })
   return chat.id
+}
+
+/** Whether entries after the seq `after` are missing that this device should have got. Copies of its own messages are none. */
+function hasGap({ skipped, own }: Entries, after: number): boolean {
+  return skipped.some(({ first, last }) => last > after && !own.some((range) => range.first === first))
 }
 
 /** Gaps that follow each other are one, until the person has seen it. */

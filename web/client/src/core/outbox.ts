@@ -3,7 +3,6 @@
 import { Code, Relation, type SendAnswer, Status } from '../gen/roost/v1/messaging_pb.js'
 import { bodyOf } from './body.js'
 import { apply, chatOf, nextOrder, putPlace, quoted, remove } from './chats.js'
-import { expectEchoes } from './gaps.js'
 import { fromWire, type Outgoing } from './session.js'
 import { type About, type Account, type Bytes, type Content, type Message, type Queued, ROOST_CHAT, value, type Writer } from './store.js'
 import { sentOf } from './ticks.js'
@@ -70,7 +69,7 @@ export async function writeAgain(rows: Writer, account: Account, chat: string, o
 }
 
 /** Stores the sending times of messages. Returns those that the user has not deleted meanwhile. */
-export async function stamp(rows: Writer, messages: Outgoing[], nowMs: number): Promise<Outgoing[]> {
+export async function stamp(rows: Writer, messages: Outgoing[]): Promise<Outgoing[]> {
   const kept: Outgoing[] = []
   for (const message of messages) {
     const queued = await rows.get('outbox', [message.to, message.order])
@@ -78,7 +77,6 @@ export async function stamp(rows: Writer, messages: Outgoing[], nowMs: number): 
     rows.put('outbox', { ...queued, sentAtMs: message.sentAtMs })
     kept.push(message)
   }
-  await expectEchoes(rows, kept.length, nowMs)
   return kept
 }
 

@@ -77,6 +77,8 @@ export type Effect =
   /** The session is over. Without a goodbye, the connection is dead, or a new session mends something. */
   | { is: 'ended'; goodbye?: Goodbye }
 
+/** Bytes on their way to this device. A slow network must bring them in less than the 30 s after which the server ends the session. */
+const WINDOW_BYTES = 128n * 1024n
 /** A connection is checked when nothing has come for this long. */
 const SILENCE_MS = 20_000
 /** A connection that does not answer a ping within this time is dead. */
@@ -132,7 +134,7 @@ export class Session {
         device,
         key,
         client: 'roost-web',
-        attach: { cursor: cursor && toWire(cursor), client: epoch, onFirstFrame: true },
+        attach: { cursor: cursor && toWire(cursor), client: epoch, onFirstFrame: true, windowBytes: WINDOW_BYTES },
       },
     })
   }

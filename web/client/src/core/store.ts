@@ -210,22 +210,10 @@ export interface Values {
   /** Keys of devices that are being added: a repeated call needs the same key. */
   joining: { user: string; key: Uint8Array }
   cursor: Cursor
-  /** The server's time at the first session of this device. */
-  sinceMs: number
-  echoes: Echoes
   /** Each new holder of the session draws a number. A holder that is not the newest must not write. */
   holder: number
   /** The nodes of the cluster, as URLs. */
   nodes: string[]
-}
-
-/** Entries that this device may have caused in its own queue, and has not passed yet. See `gaps.ts`. */
-export interface Echoes {
-  count: number
-  /** When the last one was caused. */
-  atMs: number
-  /** Only accounts with several devices have echoes. */
-  hasOthers: boolean
 }
 
 /** What this device knows about a person or a group. */
