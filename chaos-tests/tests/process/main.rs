@@ -29,6 +29,7 @@ mod kills;
 mod mcabber;
 mod media;
 mod people;
+mod references;
 mod repeats;
 mod resumption;
 mod rolling;

@@ -8,7 +8,7 @@ use roost_proto::v1::{Error, News, signal};
 
 use super::signals::Audience;
 use super::{Accounts, Identity, invalid, unexpected};
-use crate::shard::{DEVICE_NOTES, TOPIC_DEFAULT, TOPIC_PRIVATE};
+use crate::shard::{TOPIC_DEFAULT, TOPIC_PRIVATE};
 use crate::types::UserId;
 
 /// The news that a user's name or picture has changed. No topic has this name.
@@ -140,13 +140,18 @@ impl Accounts {
         }
     }
 
-    /// Stores a note of a device for itself. An empty text deletes it.
+    /// Stores a note of a device for itself, in one of the topics for notes. An empty text deletes it.
     ///
     /// # Errors
     /// `INVALID` if the note is too long, and refusals of the shard.
-    pub(crate) async fn set_note(&self, by: &Identity, text: String) -> Result<(), Error> {
+    pub(crate) async fn set_note(
+        &self,
+        by: &Identity,
+        topic: &str,
+        text: String,
+    ) -> Result<(), Error> {
         let (user, item) = (by.user.to_string(), by.device.to_string());
-        let topic = DEVICE_NOTES.to_owned();
+        let topic = topic.to_owned();
         let command = if text.is_empty() {
             command::Command::Retract(Retract {
                 user,
@@ -171,9 +176,9 @@ impl Accounts {
     ///
     /// # Errors
     /// `UNAVAILABLE` if the shard does not answer.
-    pub(crate) async fn note(&self, by: &Identity) -> Result<String, Error> {
+    pub(crate) async fn note(&self, by: &Identity, topic: &str) -> Result<String, Error> {
         let wanted = ReadPublished {
-            topics: vec![DEVICE_NOTES.to_owned()],
+            topics: vec![topic.to_owned()],
             items: vec![by.device.to_string()],
             ..ReadPublished::default()
         };

@@ -1,7 +1,7 @@
 //! Reads any bytes as a client's stream, and translates its messages.
 
 use bytes::BytesMut;
-use roost_proto::v1::Envelope;
+use roost_proto::v1::{Envelope, Reference};
 
 use super::messages::{self, Said};
 use super::queries::{self, Asks};
@@ -27,14 +27,15 @@ pub fn xmpp_stream(input: &[u8]) {
                 queries::read(question, "get", whom, "a@b");
             }
         }
-        if let Said::Message(message) = messages::read(&element) {
+        if let Said::Message(message) = messages::read(&element, Some(Reference::default())) {
             let envelope = Envelope {
                 id: message.id,
                 kind: message.kind.into(),
                 body: message.body.into(),
                 ..Envelope::default()
             };
-            let text = messages::message(&envelope, "a@b", "c@d/e", BYTES_MAX).to_xml();
+            let came = messages::message(&envelope, "a@b", "c@d/e", BYTES_MAX);
+            let text = came.map(|came| came.to_xml()).unwrap_or_default();
             assert!(xml::parse(&text, usize::MAX).is_ok(), "{text}");
         }
     }
@@ -49,6 +50,8 @@ pub fn xmpp_streams() -> Vec<Vec<u8>> {
         "<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' mechanism='PLAIN'>AGEAYg==</auth>",
         "<message type='chat' to='a@b/c' id='0123456789abcdef' xml:lang='en'><body>a &lt; b &#x1f600;</body>\
          <x:y xmlns:x='urn:x' x:z='1'><![CDATA[<b>]]></x:y><origin-id xmlns='urn:xmpp:sid:0' id='o'/></message>",
+        "<message type='chat' id='2'><body>a b</body><reply xmlns='urn:xmpp:reply:0' id='1'/>\
+         <fallback xmlns='urn:xmpp:fallback:0' for='urn:xmpp:reply:0'><body start='0' end='2'/></fallback></message>",
         "<iq type='get' id='1'><query xmlns='http://jabber.org/protocol/disco#info'/></iq> </stream:stream>",
         "<iq type='set' id='2'><pubsub xmlns='http://jabber.org/protocol/pubsub'><publish node='a'><item id='b'>\
          <c xmlns='d'/></item></publish><publish-options><x xmlns='jabber:x:data'><field var='pubsub#access_model'>\

@@ -18,13 +18,13 @@ const IN_MESSAGES: [&str; 34] = [
     "urn:xmpp:stickers:0",
     "urn:xmpp:thumbs:1",
     // About earlier messages of the sender, or what to show instead (XEP-0308, 0422, 0424, 0428, 0444, 0461).
-    "urn:xmpp:fallback:0",
+    ns::CORRECTIONS,
+    ns::FALLBACK,
+    ns::REACTIONS,
+    ns::REPLIES,
+    ns::RETRACTIONS,
     "urn:xmpp:fasten:0",
-    "urn:xmpp:message-correct:0",
     "urn:xmpp:message-retract:0",
-    "urn:xmpp:message-retract:1",
-    "urn:xmpp:reactions:0",
-    "urn:xmpp:reply:0",
     // Proposed answers, and the chosen one (XEP-0439).
     "urn:xmpp:tmp:quick-response",
     // How a text looks (XEP-0301, 0372, 0382, 0393, 0394).

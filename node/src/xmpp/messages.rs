@@ -7,11 +7,12 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use prost::Message as _;
 use roost_client::{Cursor, Kind, text_of};
-use roost_proto::v1::{Envelope, Stanza};
+use roost_proto::v1::{Envelope, Reference, Relation, Stanza};
 use uuid::Uuid;
 
+use super::names::place_id;
 use super::xml::Element;
-use super::{harmless, ns};
+use super::{harmless, ns, references};
 use crate::types::MESSAGE_ID_BYTES_MAX;
 
 /// The shortest stanza id that is used as a message's id. Shorter ones are often counters that begin again on each stream, and
@@ -21,8 +22,11 @@ const ID_BYTES_MIN: usize = 16;
 /// Age from which a message tells when it was sent (XEP-0203).
 const DELAYED: Duration = Duration::from_secs(10);
 
+/// Stands for a text that was withdrawn before the client had it, until the correction or retraction replaces it.
+const WITHDRAWN: &str = "(this message was edited or deleted)";
+
 /// What a client's message asks for.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq)]
 pub(super) enum Said {
     /// Send this to the other user.
     Message(Outgoing),
@@ -35,7 +39,7 @@ pub(super) enum Said {
 }
 
 /// A message from a client.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq)]
 pub(super) struct Outgoing {
     /// The message's id within Roost.
     pub(super) id: String,
@@ -43,6 +47,7 @@ pub(super) struct Outgoing {
     pub(super) stanza_id: String,
     pub(super) kind: Kind,
     pub(super) body: Vec<u8>,
+    pub(super) about: Option<Reference>,
     /// The client wants to know when it is delivered (XEP-0184).
     pub(super) wants_receipt: bool,
     /// The client wants to know when it is read (XEP-0333).
@@ -51,8 +56,8 @@ pub(super) struct Outgoing {
     pub(super) is_call: bool,
 }
 
-/// Reads a client's message.
-pub(super) fn read(message: &Element) -> Said {
+/// Reads a client's message. `about` is the earlier message that it names, if the place of that one is known.
+pub(super) fn read(message: &Element, about: Option<Reference>) -> Said {
     if let Some(displayed) = message.child(ns::MARKERS, "displayed") {
         let id = displayed.attribute("id").unwrap_or_default();
         return Said::Displayed(id.to_owned());
@@ -61,8 +66,7 @@ pub(super) fn read(message: &Element) -> Said {
     let origin = message.child(ns::IDS, "origin-id");
     let origin = origin.and_then(|origin| origin.attribute("id"));
     let id = message_id(origin, stanza_id);
-    let text = message.child(ns::CLIENT, "body").map(Element::text);
-    let payload = payload(message);
+    let (text, payload) = content(message, about.as_ref());
     if text.is_none() && payload.is_empty() {
         let mut states = message.children();
         let state = states.find(|state| state.namespace() == ns::CHAT_STATES);
@@ -95,6 +99,7 @@ pub(super) fn read(message: &Element) -> Said {
         stanza_id: stanza_id.to_owned(),
         kind,
         body,
+        about,
         wants_receipt: message.child(ns::RECEIPTS, "request").is_some(),
         wants_marker: message.child(ns::MARKERS, "markable").is_some(),
         is_call: message.child(ns::CALLS, "propose").is_some(),
@@ -109,27 +114,45 @@ fn message_id(origin: Option<&str>, stanza: &str) -> String {
     known.map_or_else(|| Uuid::new_v4().to_string(), str::to_owned)
 }
 
-/// The elements that travel with the text.
-fn payload(message: &Element) -> String {
-    let is_text = |element: &&Element| element.is(ns::CLIENT, "body");
-    let text = message.children().find(is_text);
+/// The text for native clients, and the elements that travel with it. The body is one of them if it is not that text.
+fn content(message: &Element, about: Option<&Reference>) -> (Option<String>, String) {
+    let native = references::native_text(message, about);
+    let body = message.child(ns::CLIENT, "body");
+    let body = body.filter(|_| native.is_none());
     let others = message.children();
-    let others = others.filter(|element| !text.is_some_and(|text| std::ptr::eq(text, *element)));
-    harmless::pack(others, harmless::in_message)
+    let others = others.filter(|element| !body.is_some_and(|body| std::ptr::eq(body, *element)));
+    let payload = harmless::pack(others, harmless::in_message);
+    (native.or(body.map(Element::text)), payload)
 }
 
-/// An envelope as a message to a client. `from` and `to` are addresses. `bytes_max` bounds what other clients may have sent.
-pub(super) fn message(envelope: &Envelope, from: &str, to: &str, bytes_max: usize) -> Element {
-    let stanza = match envelope.kind() {
-        Kind::Stanza => Stanza::decode(envelope.body.clone()).unwrap_or_default(),
-        _ => Stanza {
-            text: match text_of(envelope) {
-                Some(text) => text.into_owned(),
-                None => format!("({} bytes of data)", envelope.body.len()),
-            },
-            ..Stanza::default()
+/// What an envelope has for people. `None` for data, for kinds that this node does not know, and for an edit that a later one replaces.
+fn stanza_of(envelope: &Envelope) -> Option<Stanza> {
+    let relation = envelope.about.as_deref().map(Reference::relation);
+    let text = match (envelope.kind(), envelope.is_withdrawn) {
+        (Kind::Data | Kind::Notice | Kind::Unspecified, _) => return None,
+        (_, true) => match relation {
+            Some(Relation::Reaction | Relation::Edit | Relation::Deletion) => return None,
+            _ => WITHDRAWN.into(),
         },
+        (Kind::Stanza, _) => return Stanza::decode(envelope.body.clone()).ok(),
+        (Kind::Text, _) => String::from_utf8_lossy(&envelope.body),
+        (Kind::File, _) => text_of(envelope)?,
     };
+    Some(Stanza {
+        text: text.into_owned(),
+        ..Stanza::default()
+    })
+}
+
+/// An envelope as a message to a client; `None` if it has nothing for people. `from` and `to` are addresses. `bytes_max` bounds what
+/// other clients may have sent.
+pub(super) fn message(
+    envelope: &Envelope,
+    from: &str,
+    to: &str,
+    bytes_max: usize,
+) -> Option<Element> {
+    let stanza = stanza_of(envelope)?;
     let (kind, is_harmless): (_, fn(&Element) -> bool) = match &stanza.r#type[..] {
         _ if !envelope.group.is_empty() => ("groupchat", harmless::in_room),
         "normal" => ("normal", harmless::in_message),
@@ -146,22 +169,26 @@ pub(super) fn message(envelope: &Envelope, from: &str, to: &str, bytes_max: usiz
         .with("id", &**id)
         .with("from", from)
         .with("to", to);
-    let body = Element::new(ns::CLIENT, "body").saying(&*stanza.text);
-    message
-        .holding_all((!stanza.text.is_empty()).then_some(body))
-        .holding_all(harmless::unpack(&stanza.payload, is_harmless, bytes_max))
+    let payload = harmless::unpack(&stanza.payload, is_harmless, bytes_max);
+    let has_text = !stanza.text.is_empty() && !references::replaces_text(&payload);
+    let body = has_text.then(|| Element::new(ns::CLIENT, "body").saying(stanza.text));
+    Some(message.holding_all(body).holding_all(payload))
 }
 
-/// As [`message`], for an entry of the client's own queue, with what the client needs to order, mark and date it. `cursor` is the
-/// place in the queue, or for a message to a group the place there.
+/// Adds what the client needs to order, mark and date a [`message`] of its own queue. `cursor` is the place in the queue, or for a
+/// message to a group the place there.
 pub(super) fn delivered(
+    message: Element,
     envelope: &Envelope,
     cursor: Cursor,
-    (from, to): (&str, &str),
     now_ms: u64,
-    bytes_max: usize,
 ) -> Element {
-    let holder = if envelope.group.is_empty() { to } else { from };
+    let holder = if envelope.group.is_empty() {
+        "to"
+    } else {
+        "from"
+    };
+    let holder = message.attribute(holder).unwrap_or_default();
     let own = holder.split_once('/').map_or(holder, |(bare, _)| bare);
     let id = Element::new(ns::IDS, "stanza-id")
         .with("by", own)
@@ -174,28 +201,13 @@ pub(super) fn delivered(
         // The sender no longer writes this message.
         Element::new(ns::CHAT_STATES, "active")
     };
-    message(envelope, from, to, bytes_max)
-        .holding(markable)
-        .holding(id)
-        .holding(more)
+    message.holding_all([markable, id, more])
 }
 
-/// A place in a queue or a group as a stanza id.
-pub(super) fn place_id(place: Cursor) -> String {
-    format!("{}.{}", place.incarnation, place.seq)
-}
-
-/// A message that another device of the user has sent (XEP-0280, section 7).
-pub(super) fn carbon(
-    envelope: &Envelope,
-    own: &str,
-    to: &str,
-    peer: &str,
-    bytes_max: usize,
-) -> Element {
-    let sent = message(envelope, own, peer, bytes_max);
+/// The copy of a message that another device of the user has sent (XEP-0280, section 7).
+pub(super) fn carbon(sent: Element, sent_at_ms: u64, own: &str, to: &str) -> Element {
     let forwarded = Element::new(ns::FORWARD, "forwarded")
-        .holding(delay(own, envelope.sent_at_ms))
+        .holding(delay(own, sent_at_ms))
         .holding(sent);
     Element::new(ns::CLIENT, "message")
         .with("type", "chat")
@@ -290,7 +302,7 @@ mod tests {
     const BOB: &str = "+4915100000002@localhost/phone";
 
     fn outgoing(text: &str) -> Outgoing {
-        match read(&xml::parse(text, 10_000).unwrap()) {
+        match read(&xml::parse(text, 10_000).unwrap(), None) {
             Said::Message(outgoing) => outgoing,
             said => panic!("{said:?}"),
         }
@@ -327,7 +339,7 @@ mod tests {
         assert_eq!(sent.kind, Kind::Stanza);
         let envelope = envelope(sent);
         assert_eq!(text_of(&envelope).as_deref(), Some("Look"));
-        let came = message(&envelope, ANN, BOB, 10_000);
+        let came = message(&envelope, ANN, BOB, 10_000).unwrap();
         assert_eq!(came.attribute("id"), Some("7"));
         assert_ne!(envelope.id, "7");
         let names: Vec<&str> = came.children().map(Element::name).collect();
@@ -354,7 +366,7 @@ mod tests {
                 body: stanza.encode_to_vec().into(),
                 ..Envelope::default()
             };
-            let came = message(&envelope, ANN, BOB, 10_000);
+            let came = message(&envelope, ANN, BOB, 10_000).unwrap();
             assert_eq!(
                 came.children().map(Element::name).collect::<Vec<_>>(),
                 names
@@ -377,7 +389,7 @@ mod tests {
     fn typing_receipts_and_markers_are_not_sent_as_messages() {
         let said = |content: &str| {
             let text = format!("<message xmlns='jabber:client' type='chat'>{content}</message>");
-            read(&xml::parse(&text, 1000).unwrap())
+            read(&xml::parse(&text, 1000).unwrap(), None)
         };
         let state = |name| {
             said(&format!(
@@ -407,7 +419,8 @@ mod tests {
             incarnation: 1,
             seq: 2,
         };
-        let at = |now_ms| delivered(&envelope, cursor, (ANN, BOB), now_ms, 1000);
+        let came = message(&envelope, ANN, BOB, 1000).unwrap();
+        let at = |now_ms| delivered(came.clone(), &envelope, cursor, now_ms);
         assert_eq!(at(2_000).child(ns::DELAY, "delay"), None);
         let late = at(60_000);
         let delay = late.child(ns::DELAY, "delay").unwrap();

@@ -12,6 +12,7 @@
 //! - [`shared`] knows the addresses of the domain, and the way into the node.
 //! - [`messages`] translates between stanzas and envelopes, and [`received`] what comes from the user's queue and from other
 //!   people. [`harmless`] lists what clients may send each other, and [`uploads`] turns files into links.
+//! - [`references`] translates replies, reactions, edits and deletions, and [`names`] finds the message that they are about.
 //! - [`queries`] reads questions to the server. [`people`] answers those about contacts, [`pubsub`] those about what users
 //!   publish, and [`rooms`] those about groups. [`cards`] and [`forms`] are parts of the answers.
 //! - [`stanzas`] counts the client's stanzas that have an outcome, and [`unacked`] what the client has not acknowledged
@@ -25,6 +26,8 @@ mod xml;
 mod forms;
 mod groups;
 mod harmless;
+mod names;
+mod references;
 mod scram;
 mod stanzas;
 mod ticks;

@@ -11,9 +11,10 @@ use roost_proto::v1::{Envelope, GroupNotice, Notice, notice};
 use uuid::Uuid;
 
 use super::groups::{Groups, Room};
+use super::names::{Names, place_id};
 use super::shared::Xmpp;
 use super::xml::{self, Element};
-use super::{harmless, messages, ns, people, pubsub, rooms, uploads};
+use super::{harmless, messages, ns, people, pubsub, references, rooms, uploads};
 use crate::accounts::Identity;
 use crate::types::UserId;
 
@@ -32,6 +33,7 @@ pub(super) struct Received {
     /// Whether the client has asked whom the user has blocked, and is told of changes.
     pub(super) sees_blocks: bool,
     pub(super) groups: Groups,
+    pub(super) names: Names,
     user: UserId,
     /// What the device had acknowledged before this stream.
     begin: Cursor,
@@ -56,6 +58,7 @@ impl Received {
             has_carbons: false,
             sees_blocks: false,
             groups: Groups::default(),
+            names: Names::default(),
             user: by.user.clone(),
             begin,
             readable: VecDeque::new(),
@@ -64,19 +67,13 @@ impl Received {
 
     /// The stanzas for an entry of the queue. Some entries need none.
     pub(super) fn stanzas(&mut self, incoming: &Incoming) -> Vec<Element> {
-        let bytes_max = self.xmpp.stanza_bytes_max();
         match incoming {
-            Incoming::Delivery(delivery) => vec![self.message(delivery)],
+            Incoming::Delivery(delivery) => self.message(delivery).into_iter().collect(),
             Incoming::Copy(copy) if UserId::is_group(&copy.envelope.to) => {
                 self.posted(&copy.envelope).into_iter().collect()
             }
-            Incoming::Copy(Delivery { envelope, .. }) if self.has_carbons => {
-                let peer = self.xmpp.address(&envelope.to);
-                let linked = uploads::linked(&self.xmpp, envelope);
-                let envelope = linked.as_ref().unwrap_or(envelope);
-                vec![messages::carbon(
-                    envelope, &self.own, &self.full, &peer, bytes_max,
-                )]
+            Incoming::Copy(copy) if self.has_carbons => {
+                self.carbon(&copy.envelope).into_iter().collect()
             }
             Incoming::Notice(notice) => self.notice(&notice.envelope),
             Incoming::Copy(_) | Incoming::Skipped { own: true, .. } | Incoming::Missing { .. } => {
@@ -94,17 +91,20 @@ impl Received {
         }
     }
 
-    fn message(&mut self, delivery: &Delivery) -> Element {
+    fn message(&mut self, delivery: &Delivery) -> Option<Element> {
         let (envelope, cursor) = (&delivery.envelope, delivery.cursor());
         let source = Source::from(envelope);
         let (stanza, place) = match envelope.place {
             Some(place) if UserId::is_group(&envelope.group) => {
-                (self.in_room(envelope, &envelope.group), place.into())
+                (self.in_room(envelope)?, place.into())
             }
-            _ => (
-                self.shown(envelope, &self.xmpp.address(&envelope.from), cursor),
-                cursor,
-            ),
+            _ => {
+                let from = self.xmpp.address(&envelope.from);
+                (
+                    self.shown(envelope, (&envelope.from, cursor), &from)?,
+                    cursor,
+                )
+            }
         };
         if self.readable.len() == READABLE_MAX {
             self.readable.pop_front();
@@ -112,51 +112,85 @@ impl Received {
         let id = stanza.attribute("id").unwrap_or_default().to_owned();
         self.readable.push_back(Readable {
             source,
-            ids: [id, messages::place_id(place)],
+            ids: [id, place_id(place)],
             cursor,
         });
-        stanza
+        Some(stanza)
+    }
+
+    fn carbon(&mut self, envelope: &Envelope) -> Option<Element> {
+        let (own, peer) = (self.own.clone(), self.xmpp.address(&envelope.to));
+        let place = envelope.place.unwrap_or_default().into();
+        let sent = self.translate(envelope, (&envelope.to, place), (&own, &peer))?;
+        Some(messages::carbon(
+            sent,
+            envelope.sent_at_ms,
+            &own,
+            &self.full,
+        ))
     }
 
     /// The stanza for a message that the user has sent to a group. `None` if the client has not entered the group's room.
-    pub(super) fn posted(&self, envelope: &Envelope) -> Option<Element> {
+    pub(super) fn posted(&mut self, envelope: &Envelope) -> Option<Element> {
         let group = envelope.to.clone();
         if self.groups.room(&group) != Some(Room::Entered) {
             return None;
         }
-        let posted = Envelope {
+        self.in_room(&Envelope {
             to: String::new(),
             group,
             ..envelope.clone()
-        };
-        Some(self.in_room(&posted, &posted.group))
+        })
     }
 
-    fn in_room(&self, envelope: &Envelope, group: &str) -> Element {
+    fn in_room(&mut self, envelope: &Envelope) -> Option<Element> {
+        let group = &*envelope.group;
         let from = self.xmpp.occupant(group, &envelope.from);
-        let place = envelope.place.unwrap_or_default().into();
+        let at = (group, envelope.place.unwrap_or_default().into());
         match self.groups.room(group) {
-            Some(Room::Entered) => self.shown(envelope, &from, place),
+            Some(Room::Entered) => self.shown(envelope, at, &from),
             _ => {
                 let alone = Envelope {
                     group: String::new(),
                     ..envelope.clone()
                 };
-                self.shown(&alone, &from, place)
+                self.shown(&alone, at, &from)
             }
         }
     }
 
-    fn shown(&self, envelope: &Envelope, from: &str, place: Cursor) -> Element {
+    fn shown(
+        &mut self,
+        envelope: &Envelope,
+        (chat, place): (&str, Cursor),
+        from: &str,
+    ) -> Option<Element> {
+        let to = self.full.clone();
+        let message = self.translate(envelope, (chat, place), (from, &to))?;
+        let now_ms = (self.xmpp.gate.context.wall)();
+        Some(messages::delivered(message, envelope, place, now_ms))
+    }
+
+    /// The message at this place of the chat with a user or group, with its file and its reference. `None` if it has nothing to show.
+    fn translate(
+        &mut self,
+        envelope: &Envelope,
+        (chat, place): (&str, Cursor),
+        (from, to): (&str, &str),
+    ) -> Option<Element> {
         let linked = uploads::linked(&self.xmpp, envelope);
-        let envelope = linked.as_ref().unwrap_or(envelope);
-        messages::delivered(
-            envelope,
-            place,
-            (from, &self.full),
-            (self.xmpp.gate.context.wall)(),
-            self.xmpp.stanza_bytes_max(),
-        )
+        let bytes_max = self.xmpp.stanza_bytes_max();
+        let message = messages::message(linked.as_ref().unwrap_or(envelope), from, to, bytes_max)?;
+        let earlier = self.names.earlier(chat, envelope);
+        let id = message.attribute("id").unwrap_or_default();
+        self.names.remember(chat, envelope, place, id);
+        references::shown(message, envelope, earlier, |user| {
+            if UserId::is_group(chat) {
+                self.xmpp.occupant(chat, user)
+            } else {
+                self.xmpp.address(user)
+            }
+        })
     }
 
     fn notice(&mut self, envelope: &Envelope) -> Vec<Element> {
@@ -175,7 +209,7 @@ impl Received {
                     .holding(Element::new(ns::BLOCKING, name).holding(item));
                 vec![push]
             }
-            Some(notice::Notice::BlockChanged(_)) => Vec::new(),
+            Some(notice::Notice::BlockChanged(_) | notice::Notice::Read(_)) => Vec::new(),
             Some(notice::Notice::GroupChanged(changed)) => self.room_changed(&changed),
             _ => vec![self.note(&notice_text(envelope))],
         }

@@ -326,6 +326,7 @@ fn about(group: &Group) -> Element {
         ns::CARD,
         ns::DISCO_INFO,
         ns::IDS,
+        ns::MODERATION,
         "muc_hidden",
         "muc_membersonly",
         "muc_nonanonymous",

@@ -138,10 +138,11 @@ impl XmppServer {
                     return stream.lose();
                 }
                 if end == End::Closed {
-                    stream.handle_rest(&mut wire).await;
+                    // A message without an answer is not acknowledged, and the client sends it again.
+                    drop(stream.handle_rest(&mut wire).await);
                 }
                 // The client's next stream finds what this one has noted.
-                stream.note_ticks().await;
+                stream.write_notes().await;
                 self.finish(&mut wire, end).await;
                 stream.close().await;
             }

@@ -115,7 +115,7 @@ async fn share(
 
 /// A message with a file as XMPP clients know it: a link, which they show as a picture. `None` for other messages.
 pub(super) fn linked(xmpp: &Xmpp, envelope: &Envelope) -> Option<Envelope> {
-    if envelope.kind() != Kind::File {
+    if envelope.kind() != Kind::File || envelope.is_withdrawn {
         return None;
     }
     let file = File::decode(envelope.body.clone()).ok()?;

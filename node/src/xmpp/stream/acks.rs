@@ -8,6 +8,7 @@ use uuid::Uuid;
 
 use super::resumable::RESUME_WITHIN;
 use super::{Outcome, Resumption, Stream};
+use crate::shard::{DEVICE_NAMES, DEVICE_NOTES};
 use crate::xmpp::end::End;
 use crate::xmpp::ns;
 use crate::xmpp::wire::Wire;
@@ -111,7 +112,7 @@ impl Stream {
         let has_failed = |(_, outcome): &(u64, Outcome)| {
             matches!(
                 outcome,
-                Outcome::Sent(_, Err(_)) | Outcome::Posted(_, _, Err(_))
+                Outcome::Sent(_, _, Err(_)) | Outcome::Posted(_, _, Err(_))
             )
         };
         if is_late || done.iter().any(has_failed) {
@@ -166,10 +167,14 @@ impl Stream {
 
     /// When the stream has to do something by itself.
     pub(super) fn wakes_at(&self) -> Instant {
-        let note_at = self.ticks.note_at();
         let silent_until = self.silent_until();
         let waiting_until = self.received.groups.until();
-        let due = [note_at, waiting_until, self.pongs_until];
+        let due = [
+            self.ticks.note_at(),
+            self.received.names.note_at(),
+            waiting_until,
+            self.pongs_until,
+        ];
         let due = due.into_iter().flatten();
         due.fold(silent_until, Instant::min)
     }
@@ -177,8 +182,14 @@ impl Stream {
     /// Does what is due at [`Stream::wakes_at`].
     pub(super) fn wake(&mut self, wire: &mut impl Wire) -> Result<(), End> {
         let now = Instant::now();
-        if self.ticks.note_at().is_some_and(|at| at <= now) {
-            tokio::spawn(self.note_ticks());
+        let is_due = |at: Option<Instant>| at.is_some_and(|at| at <= now);
+        if is_due(self.ticks.note_at()) {
+            let note = self.ticks.note();
+            tokio::spawn(self.write_note(DEVICE_NOTES, note));
+        }
+        if is_due(self.received.names.note_at()) {
+            let note = self.received.names.note();
+            tokio::spawn(self.write_note(DEVICE_NAMES, note));
         }
         if self.silent_until() > now {
             return Ok(());

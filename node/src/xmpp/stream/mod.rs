@@ -28,7 +28,6 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
-use self::sends::of_refusal;
 use super::end::End;
 use super::groups::Due;
 use super::login::Login;
@@ -56,7 +55,7 @@ const WINDOW_ENTRIES: u32 = 256;
 const PONGS_MAX: usize = 16;
 const PONG_WITHIN: Duration = Duration::from_secs(10);
 
-/// Time limit for the stanzas before the end of a stream.
+/// Time limit for open stanzas when the stream waits for all of them.
 const REST_WITHIN: Duration = Duration::from_secs(5);
 
 /// The client library's own pings are not needed within a process.
@@ -109,17 +108,21 @@ enum Outcome {
     /// Nothing more is to do.
     Done,
     /// The cluster's answer to a message.
-    Sent(Message, Result<Answer, Error>),
+    Sent(Envelope, Message, Result<Answer, Error>),
     /// The client gets these stanzas.
     Answer(Vec<Element>),
     /// The cluster's answer to a question.
     OfCluster(Element),
-    /// The cluster's answer to a message to a group, which the client gets back.
-    Posted(Envelope, Message, Result<Answer, Error>),
+    /// The cluster's answer to a message to a group, which the client gets back. The element is the client's stanza, without content.
+    Posted(Envelope, Element, Result<Answer, Error>),
     /// The client has entered the room of this group, whose newest message had this place, and gets these stanzas.
     Entered(UserId, u64, Vec<Element>),
-    /// The client is here: it gets these stanzas, and the ticks that it lacked when its last stream ended.
-    Began(Vec<Element>, String),
+    /// The client is here: it gets the open questions of other people, and the stream goes on with the notes of the last one.
+    Began {
+        questions: Vec<Element>,
+        ticks: String,
+        names: String,
+    },
 }
 
 impl Outcome {
@@ -244,7 +247,8 @@ impl Stream {
                     return end;
                 },
                 Some(tick) = self.ticks.next() => self.ticked(wire, tick),
-                Some(incoming) = entries.next(), if self.is_present => {
+                // An entry may be about a message of an earlier stream.
+                Some(incoming) = entries.next(), if self.is_present && self.received.names.is_restored() => {
                     self.arrived = incoming.cursor();
                     self.unacked.entry(self.arrived);
                     if let Some(incoming) = self.received.groups.take(incoming, Instant::now())
@@ -282,7 +286,7 @@ impl Stream {
     /// Keeps the stream for its client after the connection broke, or closes it if it cannot be resumed. Not in the connection's
     /// task, whose place is free from now on.
     pub(super) fn lose(mut self: Box<Self>) {
-        tokio::spawn(self.note_ticks());
+        tokio::spawn(self.write_notes());
         let resumable = Arc::clone(&self.resumable);
         let resumption = self.resumption.as_ref();
         let resumption = resumption.filter(|_| self.unacked.can_resume());
@@ -295,16 +299,15 @@ impl Stream {
         });
     }
 
-    /// Handles what the client has sent before it closed the stream.
-    pub(super) async fn handle_rest(&mut self, wire: &mut impl Wire) {
+    /// Handles what the client has sent so far. A stanza that takes longer than [`REST_WITHIN`] stays open.
+    pub(super) async fn handle_rest(&mut self, wire: &mut impl Wire) -> Result<(), End> {
         let handling = async {
             while let Some(handled) = self.stanzas.next().await {
                 self.progress(wire, handled)?;
             }
-            Ok::<_, End>(())
+            Ok(())
         };
-        // A message that takes longer is not acknowledged, and the client sends it again.
-        drop(timeout(REST_WITHIN, handling).await);
+        timeout(REST_WITHIN, handling).await.unwrap_or(Ok(()))
     }
 
     /// Ends the device's session. What the client has acknowledged is still committed.
@@ -330,10 +333,13 @@ impl Stream {
         element.change("to", normal);
         match (element.namespace(), element.name()) {
             (ns::CLIENT, "message") => self.message(wire, &element).await,
-            (ns::CLIENT, "iq") => {
-                self.query(wire, element);
-                Ok(())
-            }
+            (ns::CLIENT, "iq") => match self.moderation(&element) {
+                Some((group, deletion)) => self.post(&element, &group, deletion).await,
+                None => {
+                    self.query(wire, element);
+                    Ok(())
+                }
+            },
             (ns::CLIENT, "presence") => self.presence(wire, element).await,
             (ns::ACKS, name) => self.stream_management(wire, name, &element),
             (ns::CLIENT, _) => {
@@ -393,38 +399,30 @@ impl Stream {
         (number, outcome): (u64, Outcome),
     ) -> Result<(), End> {
         let answers = match outcome {
-            Outcome::Sent(_, Err(error)) | Outcome::Posted(_, _, Err(error)) => {
+            Outcome::Sent(_, _, Err(error)) | Outcome::Posted(_, _, Err(error)) => {
                 return Err(of_client(&error));
             }
-            Outcome::Posted(mut posted, message, Ok(answer)) => {
-                posted.place = answer.place.map(Into::into);
-                let accepted = answer.error.is_none().then_some(posted);
-                let groups = &mut self.received.groups;
-                groups.answer(&message.to, accepted, Instant::now());
-                let refusal = answer.error.as_ref();
-                let failed = refusal
-                    .map(|refusal| self.failed(&message, of_refusal(refusal), &refusal.message));
-                failed.into_iter().collect()
+            Outcome::Sent(envelope, message, Ok(answer)) => self.sent(&envelope, message, &answer),
+            Outcome::Posted(envelope, stanza, Ok(answer)) => {
+                self.posted(envelope, &stanza, &answer)
             }
             Outcome::Entered(group, newest, stanzas) => {
                 self.received.groups.enter(group.as_str(), newest);
                 stanzas
             }
-            Outcome::Sent(message, Ok(answer)) => match &answer.error {
-                Some(refusal) => vec![self.failed(&message, of_refusal(refusal), &refusal.message)],
-                None => {
-                    self.ticks.follow(message, &answer, false);
-                    Vec::new()
-                }
-            },
             Outcome::Answer(stanzas) => stanzas,
             Outcome::OfCluster(answer) => {
                 self.questions -= 1;
                 vec![answer]
             }
-            Outcome::Began(stanzas, note) => {
-                self.ticks.restore(&note);
-                stanzas
+            Outcome::Began {
+                questions,
+                ticks,
+                names,
+            } => {
+                self.ticks.restore(&ticks);
+                self.received.names.restore(&names);
+                questions
             }
             Outcome::Done => Vec::new(),
         };

@@ -7,6 +7,7 @@ use futures::{StreamExt as _, stream};
 use roost_client::{Presence, Signal, Subscription, signal};
 
 use super::{Outcome, Stream, of_client};
+use crate::shard::{DEVICE_NAMES, DEVICE_NOTES};
 use crate::types::UserId;
 use crate::xmpp::end::End;
 use crate::xmpp::wire::Wire;
@@ -92,12 +93,19 @@ impl Stream {
         let (xmpp, by) = (Arc::clone(&self.xmpp), self.identity.clone());
         let is_first = !std::mem::replace(&mut self.has_begun, true);
         self.handle(async move {
-            let questions = people::open_questions(&xmpp, &by).await;
-            let note = match shared::accounts(&xmpp) {
-                Ok(accounts) if is_first => accounts.note(&by).await.unwrap_or_default(),
-                _ => String::new(),
+            let accounts = shared::accounts(&xmpp).ok().filter(|_| is_first);
+            let (ticks, names) = match accounts {
+                Some(accounts) => tokio::join!(
+                    accounts.note(&by, DEVICE_NOTES),
+                    accounts.note(&by, DEVICE_NAMES)
+                ),
+                None => (Ok(String::new()), Ok(String::new())),
             };
-            Outcome::Began(questions, note)
+            Outcome::Began {
+                questions: people::open_questions(&xmpp, &by).await,
+                ticks: ticks.unwrap_or_default(),
+                names: names.unwrap_or_default(),
+            }
         });
         Ok(())
     }

@@ -2,23 +2,30 @@
 
 use std::sync::Arc;
 
-use roost_client::SendOptions;
+use roost_client::{Answer, Kind};
 use roost_proto::accounts::ChangeGroupRequest;
-use roost_proto::v1::Envelope;
+use roost_proto::v1::{Envelope, Reference, Relation};
+use tokio::time::Instant;
+use uuid::Uuid;
 
-use super::{Outcome, Stream, of_client};
+use super::sends::of_refusal;
+use super::{Outcome, Stream};
 use crate::types::UserId;
 use crate::xmpp::end::End;
 use crate::xmpp::groups::Room;
 use crate::xmpp::messages::{self, Outgoing, Said};
-use crate::xmpp::ticks::Message;
 use crate::xmpp::wire::Wire;
 use crate::xmpp::xml::Element;
-use crate::xmpp::{ns, rooms, shared, uploads};
+use crate::xmpp::{ns, references, rooms, shared};
 
 impl Stream {
     /// Takes a message to the room itself.
-    pub(super) async fn speak(&mut self, stanza: &Element, group: &UserId) -> Result<(), End> {
+    pub(super) async fn speak(
+        &mut self,
+        wire: &mut impl Wire,
+        stanza: &Element,
+        group: &UserId,
+    ) -> Result<(), End> {
         let has_body = stanza.child(ns::CLIENT, "body").is_some();
         if let Some(subject) = stanza.child(ns::CLIENT, "subject").filter(|_| !has_body) {
             let change = ChangeGroupRequest {
@@ -28,12 +35,8 @@ impl Stream {
             self.change_room(stanza, group, change);
             return Ok(());
         }
-        match messages::read(stanza) {
-            Said::Message(outgoing) => {
-                let attached = uploads::attach(&self.xmpp, &self.identity, group, stanza, outgoing);
-                let outgoing = attached.await;
-                return self.post(group, outgoing).await;
-            }
+        match self.read(wire, stanza, group).await? {
+            Said::Message(outgoing) => return self.post(stanza, group, outgoing).await,
             Said::Displayed(id) => {
                 let (source, up_to) = self.received.place(group.as_str(), &id);
                 self.ticks.mark_read(source, up_to);
@@ -67,7 +70,9 @@ impl Stream {
         }
         let member = stanza.attribute("to").and_then(|to| to.split_once('/'));
         let member = member.and_then(|(_, nickname)| shared::member(nickname));
-        if let (Some(member), Said::Message(outgoing)) = (member, messages::read(stanza)) {
+        if let Some(member) = member
+            && let Said::Message(outgoing) = self.read(wire, stanza, &member).await?
+        {
             return self.send(&member, outgoing).await;
         }
         self.refuse(wire, stanza, "bad-request");
@@ -80,34 +85,67 @@ impl Stream {
         self.handle(async { Outcome::Done });
     }
 
-    async fn post(&mut self, group: &UserId, outgoing: Outgoing) -> Result<(), End> {
-        let options = SendOptions::default()
-            .id(outgoing.id.clone())
-            .kind(outgoing.kind);
-        let sending = self
-            .client
-            .send(group.as_str(), outgoing.body.clone(), options)
-            .await;
-        let answer = sending.map_err(|error| of_client(&error))?;
+    /// The group and the deletion that a question of a moderator asks for (XEP-0425). `None` for other questions.
+    pub(super) fn moderation(&self, iq: &Element) -> Option<(UserId, Outgoing)> {
+        let id = references::moderated(iq)?;
+        let group = self.room(iq.attribute("to")?)?;
+        let chat = (group.as_str(), self.identity.user.as_str());
+        let about = self
+            .received
+            .names
+            .reference(chat, Relation::Deletion, id)?;
+        let deletion = Outgoing {
+            id: Uuid::new_v4().to_string(),
+            kind: Kind::Text,
+            // Without an author, apps get the deletion from the room, also if their streams have forgotten the message.
+            about: Some(Reference {
+                author: String::new(),
+                ..about
+            }),
+            ..Outgoing::default()
+        };
+        Some((group, deletion))
+    }
+
+    /// Sends the message for a client's stanza to a group.
+    pub(super) async fn post(
+        &mut self,
+        stanza: &Element,
+        group: &UserId,
+        outgoing: Outgoing,
+    ) -> Result<(), End> {
+        let (envelope, answer) = self.submit(group, outgoing).await?;
         self.received.groups.send(group.as_str());
-        let message = Message {
-            to: group.to_string(),
-            stanza_id: outgoing.stanza_id,
-            wants_receipt: false,
-            wants_marker: false,
-        };
-        let posted = Envelope {
-            id: outgoing.id,
-            from: self.identity.user.to_string(),
-            device: self.identity.device,
-            kind: outgoing.kind.into(),
-            body: outgoing.body.into(),
-            sent_at_ms: (self.xmpp.gate.context.wall)(),
-            to: group.to_string(),
-            ..Envelope::default()
-        };
-        self.handle(async move { Outcome::Posted(posted, message, answer.await) });
+        let mut stanza = stanza.clone();
+        stanza.keep(|_| false);
+        self.handle(async move { Outcome::Posted(envelope, stanza, answer.await) });
         Ok(())
+    }
+
+    /// Takes the group's answer to a message, and returns what the client gets at once.
+    pub(super) fn posted(
+        &mut self,
+        mut envelope: Envelope,
+        stanza: &Element,
+        answer: &Answer,
+    ) -> Vec<Element> {
+        let (received, group) = (&mut self.received, envelope.to.clone());
+        if let Some(refusal) = &answer.error {
+            received.groups.answer(&group, None, Instant::now());
+            let (condition, why) = (of_refusal(refusal), Some(&*refusal.message));
+            return vec![messages::failed(stanza, &received.full, condition, why)];
+        }
+        let place = answer.place.unwrap_or_default();
+        let id = stanza.attribute("id").unwrap_or_default();
+        received.names.remember(&group, &envelope, place, id);
+        envelope.place = Some(place.into());
+        received
+            .groups
+            .answer(&group, Some(envelope), Instant::now());
+        match stanza.name() {
+            "iq" => vec![messages::answer(stanza, &received.full, None)],
+            _ => Vec::new(),
+        }
     }
 
     fn change_room(&mut self, stanza: &Element, group: &UserId, change: ChangeGroupRequest) {
