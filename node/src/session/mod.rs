@@ -37,7 +37,7 @@ use crate::listener::Connection;
 use crate::metrics;
 use crate::replica::proposal;
 use crate::router::{self, Router, refusal};
-use crate::types::{CANARY, NodeId};
+use crate::types::{CANARY, NodeId, UserId};
 use balance::Balance;
 pub(crate) use hello::HELLO_TIMEOUT;
 use hello::Login;
@@ -136,8 +136,11 @@ impl SessionContext {
     }
 
     /// Counts a recipient without an account, before the client learns of it. When there were too many, the user can write only to known
-    /// recipients for a while.
+    /// recipients for a while. A service is not counted: a user could stop its replies by writing to it and deleting the account.
     async fn note_missing(&self) {
+        if UserId::is_service(self.identity.user.as_str()) {
+            return;
+        }
         let counted = proposal::encode(look_up(&self.identity, 1, true));
         match self.propose(counted).await.map(|counted| counted.outcome) {
             Ok(Some(outcome::Outcome::Refused(error))) => {

@@ -52,7 +52,7 @@ fn sends_through(router: Arc<Router>) -> Sends {
     // The leader of the sender's shard would be told what was sent, and would answer.
     config.session.messages_per_second = 0;
     config.session.bytes_per_second = 0;
-    let mut sends = Sends::new(context(router, "alice", 3, config));
+    let mut sends = Sends::new(context(router, "user.alice", 3, config));
     let settings = settings(&mut sends);
     settings.in_flight_max = 5;
     settings.request_timeout = Duration::from_secs(1);
@@ -82,7 +82,7 @@ fn batches(script: &Script) -> Vec<(String, Vec<String>)> {
     let commands = script.proposed().into_iter();
     let batches = commands.map(|command| match command {
         command::Command::Send(send) => {
-            assert_eq!((send.from.as_str(), send.device), ("alice", 3));
+            assert_eq!((send.from.as_str(), send.device), ("user.alice", 3));
             (send.to, send.items.into_iter().map(|i| i.id).collect())
         }
         other => panic!("not a send: {other:?}"),
@@ -398,4 +398,11 @@ async fn recipients_without_an_account_make_their_sender_a_suspect() {
             _ => None,
         });
     assert_eq!(suspected.collect::<Vec<_>>(), [false, false, true]);
+
+    // Regression: replies to a user who had deleted the account kept a bot from answering others.
+    let before = script.proposed().len();
+    let mut bot = Sends::new(context(router(&script), "bot", 1, Config::default()));
+    assert_eq!(bot.push(send("bob", 1)), None);
+    all(&mut bot).await;
+    assert_eq!(script.proposed().len(), before + 1, "only the message");
 }
