@@ -32,20 +32,20 @@ pub(super) struct KeySet {
     source: String,
     last: Mutex<Reading>,
     /// One login reads, and the others wait for its result.
-    reader: Semaphore,
+    reader: Arc<Semaphore>,
 }
 
 impl KeySet {
-    pub(super) fn new(source: &str) -> Self {
-        Self {
+    pub(super) fn new(source: &str) -> Arc<Self> {
+        Arc::new(Self {
             source: source.to_owned(),
             last: Mutex::default(),
-            reader: Semaphore::new(1),
-        }
+            reader: Arc::new(Semaphore::new(1)),
+        })
     }
 
     /// The keys as they were at most `age_max` before this call.
-    pub(super) async fn read(&self, age_max: Duration) -> Reading {
+    pub(super) async fn read(self: &Arc<Self>, age_max: Duration) -> Reading {
         let asked = Instant::now();
         let is_fresh = |last: &Reading| {
             last.times
@@ -55,11 +55,22 @@ impl KeySet {
         if is_fresh(&last) {
             return last;
         }
-        let _turn = self.reader.acquire().await;
-        let mut last = self.last.lock().clone();
-        if is_fresh(&last) {
-            return last;
+        let turn = Arc::clone(&self.reader).acquire_owned().await;
+        if !is_fresh(&self.last.lock()) {
+            // The reading outlives its login. Strangers who hang up could otherwise cause readings without a pause, and let none end.
+            let set = Arc::clone(self);
+            let reading = tokio::spawn(async move {
+                set.read_again().await;
+                drop(turn);
+            });
+            // It fails only when the node stops.
+            drop(reading.await);
         }
+        self.last.lock().clone()
+    }
+
+    async fn read_again(&self) {
+        let mut last = self.last.lock().clone();
         if let Some((_, ended)) = last.times {
             sleep_until(ended + PAUSE).await;
         }
@@ -72,8 +83,7 @@ impl KeySet {
             Ok(keys) => last.keys = Arc::new(keys),
             Err(error) => tracing::warn!(error = format!("{error:#}"), "cannot read app.keys"),
         }
-        self.last.lock().clone_from(&last);
-        last
+        *self.last.lock() = last;
     }
 
     async fn fetch(&self) -> anyhow::Result<Keys> {
@@ -87,5 +97,20 @@ impl KeySet {
             tokio::fs::read(&self.source).await?
         };
         Keys::parse(&json).context("this is no JSON Web Key Set")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_reading_ends_although_its_login_is_given_up() {
+        let set = KeySet::new("no such file");
+        assert!(set.read(Duration::ZERO).now_or_never().is_none());
+        let _turn = set.reader.acquire().await;
+        assert!(set.last.lock().has_failed);
     }
 }

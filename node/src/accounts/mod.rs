@@ -45,7 +45,7 @@ pub struct Accounts {
     pub router: Arc<Router>,
     sms: Sms,
     limits: AddressLimits,
-    app_keys: KeySet,
+    app_keys: Arc<KeySet>,
 }
 
 impl Accounts {

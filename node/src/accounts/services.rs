@@ -38,6 +38,7 @@ impl Accounts {
             refusal::last(Code::Unauthenticated, why)
         };
         let name = token.rsplit_once('.').map(|(name, _)| name);
+        let name = name.filter(|name| UserId::is_service(name));
         let user = name.and_then(|name| UserId::parse(name).ok());
         let by = self.without_device(user.ok_or_else(wrong)?);
         let account = self.account(&by.user).await?;
