@@ -300,9 +300,9 @@ metrics! {
     Counter WEBHOOK_CALLS = "roost_webhook_calls_total", Count, by "result";
         "Attempts to bring messages to the webhook of a service, by result: done, retried (will be tried again)."
     Counter REFUSED_REPLIES = "roost_webhook_refused_replies_total", Count;
-        "Replies of webhooks that were not sent, because they were malformed or their recipient has refused them for good."
-    Gauge CALLING_WEBHOOKS = "roost_webhook_open_calls", Count;
-        "Webhooks that this node is calling, bounded by 32."
+        "Replies of webhooks that were not sent, because they were malformed, answered a reply, or were refused."
+    Gauge CALLING_WEBHOOKS = "roost_webhook_open_calls", Count, by "attempt";
+        "Webhooks that this node is calling, by attempt: first, repeated. Each is bounded by 32."
 
     // Wake-ups of devices.
     Counter WAKES = "roost_push_wakes_total", Count, by "result";

@@ -9,8 +9,8 @@ use crate::types::ShardId;
 /// Jobs of one service that wait for its worker, of all shards that this node leads. Beyond it, jobs wait in their shards'
 /// timetables.
 const WAITING_MAX: usize = 32;
-/// The provider of text messages, the push services by their numbers, and the webhooks of services.
-const SERVICES: usize = 6;
+/// The provider of text messages, the push services by their numbers, webhooks, and webhooks whose last call has failed.
+const SERVICES: usize = 7;
 
 /// A due job. It stays in the timetable until a `FinishJob` command for it is applied.
 #[derive(Clone, Debug, PartialEq)]
@@ -28,7 +28,7 @@ pub struct ExternalJob {
 pub struct JobQueues([mpsc::Sender<ExternalJob>; SERVICES]);
 
 impl JobQueues {
-    /// The queues, and their other ends: for text messages, for the push services in the order of their numbers, and for webhooks.
+    /// The queues, and their other ends, in the order that `SERVICES` names.
     #[must_use]
     pub fn new() -> (Self, Vec<mpsc::Receiver<ExternalJob>>) {
         let mut waiting = Vec::with_capacity(SERVICES);
@@ -48,8 +48,26 @@ impl JobQueues {
                 let service = wake.target.as_ref().map_or(0, |target| target.service);
                 self.0.get(usize::try_from(service).ok()?)
             }
+            Some(job::Job::CallWebhook(_)) if job.failures == 0 => self.0.get(SERVICES - 2),
+            // Programs that hang would otherwise take all places of the worker, again and again.
             Some(job::Job::CallWebhook(_)) => self.0.last(),
             _ => None,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dead_programs_take_no_place_of_healthy_ones() {
+        let (queues, _waiting) = JobQueues::new();
+        let queue = |failures| {
+            let job = Some(job::Job::CallWebhook("bot".to_owned()));
+            queues.of(&Job { failures, job }).expect("a queue")
+        };
+        let _taken = queue(1).try_reserve_many(WAITING_MAX).expect("room");
+        assert_eq!((queue(9).capacity(), queue(0).capacity()), (0, WAITING_MAX));
     }
 }

@@ -7,6 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use roost_client::{file_of, text_of};
 use roost_proto::v1::{Cursor, Entries, Envelope, Kind, ReadMark, Relation};
 use serde::Deserialize;
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use crate::app_ids;
@@ -14,6 +15,9 @@ use crate::types::UserId;
 
 /// Replies in one answer of a webhook. Further ones are counted as refused.
 const REPLIES_MAX: usize = 500;
+
+/// The ids of replies begin like this.
+const REPLY: &str = "reply.";
 
 /// The entries of one call.
 pub(super) struct Batch(pub(super) Entries);
@@ -25,6 +29,12 @@ pub(super) struct Reply {
     /// Follows from the message, so that a repeated call creates no second reply.
     pub(super) id: String,
     pub(super) text: String,
+}
+
+/// Each reply is read by itself. A program that cuts a user's text within an emoji then loses only this one.
+#[derive(Deserialize)]
+struct WrittenAnswer {
+    replies: Option<Vec<Box<RawValue>>>,
 }
 
 #[derive(Deserialize)]
@@ -41,25 +51,26 @@ impl Batch {
         messages.collect()
     }
 
-    /// The replies in a program's answer, and how many of them are malformed. An answer that is no JSON has none.
+    /// The replies in a program's answer, and how many more are left out. An answer that is no JSON object has none.
+    ///
+    /// The reply of a program gets no reply. Two programs in one group would otherwise answer each other for ever.
     pub(super) fn replies(&self, answer: &[u8]) -> (Vec<Reply>, usize) {
-        let answer: Value = serde_json::from_slice(answer).unwrap_or_default();
-        let written = match &answer["replies"] {
-            Value::Array(written) => written,
-            Value::Null => return (Vec::new(), 0),
-            _ => return (Vec::new(), 1),
+        let answer = String::from_utf8_lossy(answer);
+        let Ok(WrittenAnswer { replies }) = serde_json::from_str(&answer) else {
+            return (Vec::new(), answer.trim_start().starts_with('{').into());
         };
-        let chats = self
-            .received()
-            .map(|(seq, it)| (self.id(seq), (chat(it), 0)));
+        let written = replies.unwrap_or_default();
+        let is_reply = |it: &Envelope| UserId::is_service(&it.from) && it.id.starts_with(REPLY);
+        let chats = self.received().filter(|(_, it)| !is_reply(it));
+        let chats = chats.map(|(seq, it)| (self.id(seq), (chat(it), 0)));
         let mut chats: HashMap<String, (&str, usize)> = chats.collect();
         let replies = written.iter().take(REPLIES_MAX).filter_map(|reply| {
-            let Written { message, text } = Written::deserialize(reply).ok()?;
+            let Written { message, text } = serde_json::from_str(reply.get()).ok()?;
             let (chat, count) = chats.get_mut(&message)?;
             *count += 1;
             Some(Reply {
                 to: UserId::parse(chat).ok()?,
-                id: format!("reply.{message}.{count}"),
+                id: format!("{REPLY}{message}.{count}"),
                 text,
             })
         });
@@ -204,6 +215,29 @@ mod tests {
         assert_eq!((replies, malformed), (wanted.to_vec(), 2));
         for answer in ["", "OK", "[]", "{}"] {
             assert_eq!(batch().replies(answer.as_bytes()), (Vec::new(), 0));
+        }
+    }
+
+    #[test]
+    fn half_an_emoji_in_one_reply_costs_no_other() {
+        let answer = br#"{"replies": [{"message": "1-7", "text": "\ud83d"}, {"message": "1-9", "text": "Hi"}]}"#;
+        let (replies, malformed) = batch().replies(answer);
+        assert_eq!((replies.len(), malformed), (1, 1));
+        assert_eq!(batch().replies(&answer[..50]), (Vec::new(), 1));
+    }
+
+    #[test]
+    fn programs_do_not_answer_each_other_for_ever() {
+        for (from, id, answered) in [
+            ("bot", "reply.1-1.1", 0),
+            ("bot", "order-17", 1),
+            ("user.ann", "reply.1-1.1", 1),
+        ] {
+            let mut batch = batch();
+            let envelope = batch.0.entries[2].envelope.as_mut().expect("a message");
+            (envelope.from, envelope.id) = (from.into(), id.into());
+            let (replies, _) = batch.replies(br#"{"replies": [{"message": "1-9", "text": "Hi"}]}"#);
+            assert_eq!(replies.len(), answered, "{from} {id}");
         }
     }
 }

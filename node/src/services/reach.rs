@@ -57,13 +57,14 @@ pub(crate) fn check_url(app: &App, text: &str) -> Result<Reach, &'static str> {
 }
 
 impl Clients {
-    pub(super) fn get(&self, reach: Reach, url: &str) -> reqwest::Result<Client> {
+    pub(super) fn get(&self, reach: Reach) -> reqwest::Result<Client> {
         if let Some(client) = self.0.lock().get(&reach) {
             return Ok(client.clone());
         }
         let client = match reach {
             Reach::Public => calls::builder().dns_resolver(Arc::new(PublicOnly)).build(),
-            Reach::Private { .. } => calls::client(url),
+            Reach::Private { is_encrypted: true } => calls::client("https:"),
+            Reach::Private { .. } => calls::client("http:"),
         }?;
         self.0.lock().insert(reach, client.clone());
         Ok(client)

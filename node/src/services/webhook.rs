@@ -21,7 +21,7 @@ use crate::replica::ExternalJob;
 use crate::session::Sessions;
 use crate::types::UserId;
 
-/// Messages in one call of a webhook.
+/// Messages in one call of a webhook. After each failure a call has a quarter as many, because the program may be too slow for more.
 const BATCH_MESSAGES_MAX: u32 = 100;
 /// Bytes of their bodies. A single larger message is a call of its own.
 const BATCH_BYTES_MAX: u64 = 64 * 1024;
@@ -31,6 +31,9 @@ const ANSWER_BYTES_MAX: usize = 1 << 20;
 const ATTEMPT_MAX: Duration = Duration::from_secs(45);
 /// How long an attempt waits for entries. It gets none if another node has acknowledged them meanwhile.
 const ENTRIES_WITHIN: Duration = Duration::from_secs(5);
+/// How long the replies of one call wait for the rates of groups. Any user can make a reply expensive, by adding the service to a large
+/// group, and all other chats would wait behind it.
+const GROUPS_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Pause after the first failed attempt. It doubles with each further one.
 const RETRY_PAUSE_MS: u64 = 1_000;
 /// The longest pause between two attempts to call a webhook.
@@ -40,24 +43,30 @@ const RETRY_PAUSE_MAX_MS: u64 = 60_000;
 pub struct Webhooks {
     sessions: Arc<Sessions>,
     clients: Clients,
+    /// Which attempts this worker makes, as a metric label.
+    attempts: &'static str,
 }
 
 impl Webhooks {
     /// Acts for services in these sessions.
     #[must_use]
-    pub fn new(sessions: Arc<Sessions>) -> Self {
+    pub fn new(sessions: Arc<Sessions>, attempts: &'static str) -> Self {
         // Prometheus sees no increase in a counter that first appears as 1.
         for result in ["done", "retried"] {
             metrics::WEBHOOK_CALLS.of(result).increment(0);
         }
         let clients = Clients::default();
-        Self { sessions, clients }
+        Self {
+            sessions,
+            clients,
+            attempts,
+        }
     }
 
-    async fn deliver(&self, name: &str) -> anyhow::Result<()> {
+    async fn deliver(&self, name: &str, failures: u32) -> anyhow::Result<()> {
         let service = UserId::parse(name)?;
         let attach = Attach {
-            window_entries: BATCH_MESSAGES_MAX,
+            window_entries: BATCH_MESSAGES_MAX >> (2 * failures.min(3)),
             window_bytes: BATCH_BYTES_MAX,
             ..Attach::default()
         };
@@ -69,8 +78,10 @@ impl Webhooks {
         if !messages.is_empty() {
             let call = json!({"service": name, "messages": messages});
             let (replies, mut failed) = batch.replies(&self.call(&service, &call).await?);
+            let mut patience = GROUPS_WAIT_MAX;
             for reply in &replies {
-                failed += usize::from(!send(&mut line, reply).await.map_err(refused)?);
+                let is_sent = send(&mut line, reply, &mut patience).await;
+                failed += usize::from(!is_sent.map_err(refused)?);
             }
             if failed > 0 {
                 metrics::REFUSED_REPLIES.handle().increment(failed as u64);
@@ -105,7 +116,7 @@ impl Webhooks {
         let webhook = known.service.and_then(|service| service.webhook);
         let url = webhook.context("the webhook was removed")?.url;
         let reach = check_url(&context.config.app, &url).map_err(|why| anyhow!(why))?;
-        let call = self.clients.get(reach, &url)?.post(url);
+        let call = self.clients.get(reach)?.post(url);
         let call = calls::signed(call, &known.webhook_secret, (context.wall)() / 1000, body);
         let answer = call.send().await.map_err(reqwest::Error::without_url)?;
         let status = answer.status();
@@ -120,7 +131,7 @@ impl Service for Webhooks {
         let Some(job::Job::CallWebhook(service)) = &job.job.job else {
             return Attempt::Ended;
         };
-        let delivered = timeout(ATTEMPT_MAX, self.deliver(service)).await;
+        let delivered = timeout(ATTEMPT_MAX, self.deliver(service, job.job.failures)).await;
         let Err(error) = delivered.context("the attempt took too long").flatten() else {
             metrics::WEBHOOK_CALLS.of("done").increment(1);
             return Attempt::Ended;
@@ -135,17 +146,27 @@ impl Service for Webhooks {
     }
 
     fn measure(&self, working: usize) {
-        metrics::CALLING_WEBHOOKS.handle().set(working as f64);
+        metrics::CALLING_WEBHOOKS
+            .of(self.attempts)
+            .set(working as f64);
     }
 }
 
-/// Sends a reply, and waits while the service is over its rate. False if the reply is refused for good.
-async fn send(line: &mut Line, reply: &Reply) -> Result<bool, Error> {
+/// Sends a reply, and waits while the service is over its rate. False if the reply is refused for good, or if it is for a group and
+/// would wait for longer than the `patience` that is left.
+async fn send(line: &mut Line, reply: &Reply, patience: &mut Duration) -> Result<bool, Error> {
     loop {
         match line.send(&reply.to, &reply.id, &reply.text, 0).await {
             Ok(_) => return Ok(true),
             Err(error) if error.code() == Code::Overloaded && error.retry_after_ms > 0 => {
-                sleep(Duration::from_millis(error.retry_after_ms)).await;
+                let wait = Duration::from_millis(error.retry_after_ms);
+                if UserId::is_group(reply.to.as_str()) {
+                    let Some(left) = patience.checked_sub(wait) else {
+                        return Ok(false);
+                    };
+                    *patience = left;
+                }
+                sleep(wait).await;
             }
             Err(error) if error.retryable || ends_session(error.code()) => return Err(error),
             Err(_) => return Ok(false),
