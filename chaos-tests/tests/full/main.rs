@@ -4,6 +4,7 @@
 
 mod kills;
 mod memory;
+mod openapi;
 mod outage;
 mod pushes;
 mod saturation;

@@ -1,0 +1,50 @@
+//! Tools of others read the description of the HTTP API from a node, and call the node with it.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+use roost_chaos_tests::cli::{self, Cli};
+use roost_chaos_tests::lab::{Lab, Setup};
+use tokio::process::Command;
+
+/// The fuzzer does not expect that all calls which fit the schema succeed: a schema cannot say how long an encoded id may be.
+const SCRIPT: &str = r#"
+    python3 -m venv "$TOOLS"
+    . "$TOOLS/bin/activate"
+    pip install -q --disable-pip-version-check schemathesis==4.32.5 openapi-python-client==0.29.1
+    openapi-python-client generate --url "$API/openapi.json" --meta none --output-path roost --fail-on-warning
+    python -c '
+import os, roost
+from roost.api.default import get_ticks, put_user, send_message
+from roost.models import NewMessage, UserChange
+client = roost.AuthenticatedClient(os.environ["API"], os.environ["TOKEN"])
+assert put_user.sync("42", client=client, body=UserChange(name="Ann")).address == "user:42"
+assert send_message.sync(client=client, body=NewMessage(id="a/1", to="user:42", text="Hello")).status == "accepted"
+assert get_ticks.sync("user:42", "a/1", client=client).status == "accepted"
+'
+    schemathesis run "$API/openapi.json" --header "Authorization: Bearer $TOKEN" --seed 1 --max-examples 50 \
+        --checks all --exclude-checks positive_data_acceptance --suppress-health-check too_slow
+"#;
+
+/// Goal: a generated client works, and a fuzzer finds no answer that fails or differs from the description.
+#[tokio::test]
+async fn a_fuzzer_and_a_generator_agree_with_the_description() -> Result<()> {
+    let lab = Lab::start(Setup::nodes(1)).await?;
+    let grant = ["account", "token", "shop", "--rights", "send,users,groups"];
+    let granted = Cli::new(&lab.cluster, lab.directory())?.run(&grant).await?;
+    let status = Command::new("sh")
+        .args(["-ec", SCRIPT])
+        .current_dir(lab.directory())
+        .env(
+            "TOOLS",
+            Path::new(env!("CARGO_TARGET_TMPDIR")).join("openapi"),
+        )
+        .env("API", format!("{}/api/v1", lab.cluster.node(1).web_url()))
+        .env("TOKEN", granted.expect(cli::OK)?.stdout.trim())
+        .env("NO_PROXY", "127.0.0.1")
+        .kill_on_drop(true)
+        .status();
+    let status = status.await.context("cannot start sh")?;
+    ensure!(status.success(), "{status}; the output above says why");
+    lab.pass().await
+}
