@@ -6,7 +6,7 @@ use crate::types::ShardId;
 
 const MODULES: &[&str] = &[
     "session", "accounts", "shard", "replica", "raft", "storage", "router", "peer", "sms", "push",
-    "canary", "node", "config", "media",
+    "canary", "node", "config", "media", "webhook",
 ];
 
 /// The allowed units at the end of a name, before `_total`.
