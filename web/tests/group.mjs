@@ -49,6 +49,12 @@ await play(async () => {
   await bob.has(['Welcome, Bob', 'Who wants one?', 'Me', 'This message was deleted'])
   await ann.checkAccess()
 
+  // The owner deletes the message of a member.
+  await ann.choose('Who wants one?', 'Delete')
+  await ann.press('Delete for everybody')
+  await bob.until(() => document.querySelectorAll('.bubble > .gone').length === 2)
+  await bob.has(['Welcome, Bob', 'This message was deleted', 'Me', 'This message was deleted'])
+
   await bob.press('About the group')
   await bob.press('Leave the group')
   await bob.press('Leave')

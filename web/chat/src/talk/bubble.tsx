@@ -1,14 +1,14 @@
 /** One message. */
 
 import { type KeyboardEvent, type ReactNode, type TouchEvent, useEffect, useRef, useState } from 'react'
-import { isPicture, type MessageEntry } from 'roost-client'
+import { GroupRole, isPicture, type MessageEntry } from 'roost-client'
 import { useAddress } from '../parts/address'
 import { hueOf, Tick, useName } from '../parts/face'
 import { Icon, Tool } from '../parts/icon'
 import { wordsOf, wordsOfUpload } from '../parts/refusal'
 import { Question } from '../parts/room'
 import { chatAddress, go, readersAddress } from '../place'
-import { useRoost } from '../roost'
+import { useMembers, useRoost } from '../roost'
 import { timeOf, words } from '../words'
 import { FileBody } from './file'
 import { linked } from './links'
@@ -77,7 +77,7 @@ export function Bubble(props: {
       )}
       <Fault message={message} name={name} onTask={onTask} />
       {menu && <Menu message={message} onTask={onTask} onDelete={() => setDeleting(true)} onClose={() => setMenu(false)} />}
-      {isDeleting && <Deletion message={message} onClose={() => setDeleting(false)} />}
+      {(menu || isDeleting) && <Deletion message={message} isAsked={isDeleting} onClose={() => setDeleting(false)} />}
     </li>
   )
 }
@@ -125,7 +125,7 @@ function Quote({ chat, reply }: { chat: string; reply: NonNullable<MessageEntry[
 }
 
 function Body({ message, isLate, children }: { message: MessageEntry; isLate: boolean; children: ReactNode }): ReactNode {
-  const { content, isMine } = message
+  const { content } = message
   switch (content.is) {
     case 'text':
       return (
@@ -138,7 +138,7 @@ function Body({ message, isLate, children }: { message: MessageEntry; isLate: bo
     case 'withdrawn':
       return (
         <p className="gone">
-          {isMine ? words.youDeleted : words.deleted}
+          {content.is === 'deleted' && content.isByMe ? words.youDeleted : words.deleted}
           {children}
         </p>
       )
@@ -224,9 +224,12 @@ function Fault({ message, name, onTask }: { message: MessageEntry; name: string;
   )
 }
 
-function Deletion({ message, onClose }: { message: MessageEntry; onClose: () => void }): ReactNode {
+/** It reads the user's role while the menu is open, so that no button appears under the user's finger later. */
+function Deletion({ message, isAsked, onClose }: { message: MessageEntry; isAsked: boolean; onClose: () => void }): ReactNode {
   const roost = useRoost()
+  const isAdmin = useMembers(message.chat)?.some(({ user, role }) => user === roost.account?.user && role > GroupRole.MEMBER)
+  if (!isAsked) return null
   const here = { text: words.deleteHere, isBad: true, onPress: () => void roost.remove(message) }
   const all = { text: words.deleteForAll, isBad: true, onPress: () => void roost.send(message.chat, { is: 'deletion', of: message }) }
-  return <Question title={words.deleteQuestion} answers={message.isMine && message.place ? [all, here] : [here]} onClose={onClose} />
+  return <Question title={words.deleteQuestion} answers={(message.isMine || isAdmin) && message.place ? [all, here] : [here]} onClose={onClose} />
 }

@@ -4,7 +4,7 @@ import { Relation } from '../gen/roost/v1/messaging_pb.js'
 import { isPicture, textOf } from './body.js'
 import { drop } from './files.js'
 import type { Cursor } from './session.js'
-import { type About, type Chat, isGroup, type Message, type Reader, type Revision, type Writer } from './store.js'
+import { type About, type Chat, isGroup, type Message, type Reader, type Revision, value, type Writer } from './store.js'
 
 const PAGE_MESSAGES = 100
 /** The longest emoji has 15 code units. A longer reaction is ignored. */
@@ -82,7 +82,8 @@ export async function apply(rows: Writer, chat: string, order: number, { relatio
   } else if (relation === Relation.DELETION && (by === author || isGroup(chat))) {
     // In a group, the server has checked that the sender is the author or an administrator.
     await drop(rows, message)
-    rows.put('messages', { ...message, content: { is: 'deleted' }, reactions: undefined, reply: undefined })
+    const isByMe = by === (await value(rows, 'account'))?.user
+    rows.put('messages', { ...message, content: { is: 'deleted', isByMe }, reactions: undefined, reply: undefined })
   }
 }
 

@@ -54,7 +54,7 @@ export type Sent =
 export type Content =
   | { is: 'text'; text: string }
   | { is: 'file'; file: FileInfo; text: string }
-  | { is: 'deleted' }
+  | { is: 'deleted'; isByMe?: boolean }
   /** The text was changed before this device got the message. The new one follows. */
   | { is: 'withdrawn' }
   /** News about a group. */
