@@ -13,7 +13,7 @@ import { timeOf, words } from '../words'
 import { FileBody } from './file'
 import { linked } from './links'
 import { Menu } from './menu'
-import type { Task } from './talk'
+import type { Task } from './task'
 
 /** A message that has no tick yet is an outline. Not at once, or each message would flicker. */
 const OUTLINE_AFTER_MS = 1_000

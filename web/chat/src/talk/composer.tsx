@@ -10,7 +10,7 @@ import { useRoost } from '../roost'
 import { words } from '../words'
 import { type Attached, type AttachedFiles, Shelf } from './attached'
 import { EmojiButton } from './emoji'
-import type { Task } from './talk'
+import type { Task } from './task'
 
 /** How long after the last letter a draft is stored, and others are told that the person has stopped writing. */
 const PAUSE_MS = 500

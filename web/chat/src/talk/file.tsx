@@ -7,31 +7,10 @@ import { Icon } from '../parts/icon'
 import { useRoost } from '../roost'
 import { doneOf, sizeOf, words } from '../words'
 import { boxOf } from './box'
+import { save, useContent } from './content'
 import { linked } from './links'
 
 const Viewer = lazy(() => import('./viewer'))
-
-/** The address of a message's file, if this device has it. */
-export function useContent({ chat, order, content }: MessageEntry): string | undefined {
-  const roost = useRoost()
-  const isHere = content.is === 'file' && content.file.isHere
-  const [address, setAddress] = useState<string>()
-  useEffect(() => {
-    if (!isHere) return
-    let isOver = false
-    let made = ''
-    void roost.file({ chat, order }).then((file) => {
-      if (!file || isOver) return
-      made = URL.createObjectURL(file)
-      setAddress(made)
-    })
-    return () => {
-      isOver = true
-      URL.revokeObjectURL(made)
-    }
-  }, [roost, chat, order, isHere])
-  return isHere ? address : undefined
-}
 
 /** How much of a file has been moved, from 0 to 1, while it moves. */
 function useProgress({ chat, order }: MessageEntry): number | undefined {
@@ -180,14 +159,6 @@ function Ring({ done, label, onPress }: { done: number; label?: string; onPress?
       <Icon name="close" />
     </button>
   )
-}
-
-/** Gives a file to the person, in the place where the browser stores files. */
-export function save(address: string, name: string): void {
-  const link = document.createElement('a')
-  link.href = address
-  link.download = name
-  link.click()
 }
 
 /** What stands on the tile of a file, such as PDF. */

@@ -7,7 +7,7 @@ import { Icon } from '../parts/icon'
 import { forwardAddress, go, readersAddress } from '../place'
 import { useRoost } from '../roost'
 import { words } from '../words'
-import type { Task } from './talk'
+import type { Task } from './task'
 
 const MOODS = ['👍', '❤️', '😂', '😮', '😢', '🙏']
 /** The distance to the message and to the edges of the window, in pixels. */

@@ -1,7 +1,7 @@
 /** One chat: its messages, and the field to write in. */
 
 import { type DragEvent, type ReactNode, use, useEffect, useState } from 'react'
-import { type ChatEntry, isAppUser, isGroup, type MessageEntry, ROOST_CHAT } from 'roost-client'
+import { type ChatEntry, isAppUser, isGroup, ROOST_CHAT } from 'roost-client'
 import { Notes } from '../chats/notes'
 import { nameOf, shortNameOf, spaced } from '../names'
 import { closeNotifications } from '../notices'
@@ -14,10 +14,8 @@ import { OnScreen, useChat, useMembers, useRoost } from '../roost'
 import { words } from '../words'
 import { type AttachedFiles, useAttached } from './attached'
 import { Composer } from './composer'
+import type { Task } from './task'
 import { Thread } from './thread'
-
-/** What the composer is about to do with an earlier message. */
-export type Task = { is: 'reply' | 'edit'; message: MessageEntry }
 
 export function Talk({ chat, at, typing }: { chat: string; at?: number; typing?: string }): ReactNode {
   const entry = useChat(chat)

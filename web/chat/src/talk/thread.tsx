@@ -11,7 +11,7 @@ import { useChat } from '../roost'
 import { dayName, dayOf, words } from '../words'
 import { Bubble } from './bubble'
 import { isEvent, isRepeatedBy, useEventText } from './event'
-import type { Task } from './talk'
+import type { Task } from './task'
 import { useWindow } from './window'
 
 /** A pause after which a new run begins. */

@@ -8,7 +8,7 @@ import { Tool } from '../parts/icon'
 import { forwardAddress, go } from '../place'
 import { useRoost, useStored } from '../roost'
 import { dayName, timeOf, words } from '../words'
-import { save, useContent } from './file'
+import { save, useContent } from './content'
 
 /** How many messages of the chat are searched for pictures. */
 const SEARCHED_MAX = 2_000
