@@ -46,16 +46,24 @@ pub(super) fn change(step: &mut Step<'_, '_>, command: &ChangeService) -> Result
         return Ok(added);
     };
     let mut user = step.account(name)?.expect("the device has an account");
+    let mut row = account::row(step, name)?;
+    let called = service.webhook.as_ref().map(|_| device.device);
+    let was_called = user.webhook.as_ref().map(|calls| calls.device);
+    // A repeated command plans no new call.
+    if row.service.as_ref() == Some(&service) && called == was_called {
+        return Ok(done(false));
+    }
     webhooks::cancel(step, &mut user);
-    let calls = WebhookCalls {
-        device: device.device,
-        seq: user.webhook.map_or(user.next_seq - 1, |calls| calls.seq),
-        job: None,
-    };
-    user.webhook = service.webhook.is_some().then(|| Box::new(calls));
+    let seq = user.webhook.map_or(user.next_seq - 1, |calls| calls.seq);
+    user.webhook = called.map(|device| {
+        Box::new(WebhookCalls {
+            device,
+            seq,
+            job: None,
+        })
+    });
     webhooks::plan(step, name, &mut user);
     step.txn.put_user(name, user);
-    let mut row = account::row(step, name)?;
     row.service = Some(service);
     account::put(step, name, &row);
     Ok(done(false))
