@@ -89,7 +89,10 @@ impl Pictures {
                 client.close().await;
                 return Ok(sent);
             }
-            sleep(PAUSE).await;
+            // A short run has little time for its first files.
+            if sent >= FILES_MIN {
+                sleep(PAUSE).await;
+            }
         }
         bail!("too many files")
     }
