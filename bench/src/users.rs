@@ -93,6 +93,12 @@ pub(crate) async fn add_as(
         .iter()
         .map(|server| Ok(Endpoint::from_shared(server.clone())?.connect_lazy()))
         .collect::<Result<_>>()?;
+    // A connection may have only few open calls until its first one has shown the token. Adding a user again changes nothing.
+    if let Some(first) = users.iter().next() {
+        for channel in &channels {
+            add_one(channel, token, account(first)).await?;
+        }
+    }
     let mut added = stream::iter(users.iter())
         .map(|user| {
             let channel = &channels[user as usize % channels.len()];
