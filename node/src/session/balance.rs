@@ -22,6 +22,20 @@ pub(super) struct Balance {
     sent_away: u64,
 }
 
+/// This node's sessions in each of the last seconds, the oldest first.
+#[derive(Debug, Default)]
+pub(super) struct Recent([u64; 4]);
+
+impl Recent {
+    /// Notes the sessions of this second, and returns those to compare with other nodes: the fewest of the last seconds. The counts of
+    /// the others are that old. While clients arrive at all nodes, each would otherwise seem to have the most.
+    pub(super) fn note(&mut self, own: u64) -> u64 {
+        self.0[0] = own;
+        self.0.rotate_left(1);
+        self.0.into_iter().fold(own, u64::min)
+    }
+}
+
 impl Balance {
     /// How many clients to send away in this second. `others` are the sessions of the other nodes that take clients.
     pub(super) fn next(&mut self, own: u64, others: &[u64]) -> u64 {
@@ -45,6 +59,17 @@ mod tests {
 
     /// Three nodes after a rolling update: the last one has no session.
     const UPDATED: [u64; 3] = [0, 11_250, 18_750];
+
+    /// Regression: when many clients came at once, all nodes sent some of them to the others.
+    #[test]
+    fn no_client_is_sent_away_while_all_nodes_fill_alike() {
+        let (mut recent, mut balance) = (Recent::default(), Balance::default());
+        for second in 0..10_u64 {
+            let reported = 1_000 * second.saturating_sub(2);
+            let own = recent.note(1_000 * second);
+            assert_eq!(balance.next(own, &[reported; 2]), 0, "second {second}");
+        }
+    }
 
     /// Plays half an hour, with what each node knew of the others two seconds before. `choose` gives the next node of the n-th client
     /// that is sent away, from the sessions of all nodes and its node until now. Returns the number of these clients.

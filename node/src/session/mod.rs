@@ -38,7 +38,7 @@ use crate::metrics;
 use crate::replica::proposal;
 use crate::router::{self, Router, refusal};
 use crate::types::{CANARY, NodeId, UserId};
-use balance::Balance;
+use balance::{Balance, Recent};
 pub(crate) use hello::HELLO_TIMEOUT;
 use hello::Login;
 pub use outgoing::Frames;
@@ -216,7 +216,7 @@ impl Sessions {
     pub async fn even_out(self: Arc<Self>) {
         /// The rates of [`balance`] are for a second.
         const TICK: Duration = Duration::from_secs(1);
-        let mut balance = Balance::default();
+        let (mut recent, mut balance) = (Recent::default(), Balance::default());
         loop {
             tokio::time::sleep(TICK).await;
             let own = self.open.lock().count;
@@ -228,7 +228,7 @@ impl Sessions {
                 .sessions()
                 .into_values()
                 .collect();
-            for _ in 0..balance.next(own, &others) {
+            for _ in 0..balance.next(recent.note(own), &others) {
                 self.leave.notify_one();
             }
         }
