@@ -6,6 +6,7 @@ const FILES: &[&str] = &[
     "roost/v1/messaging.proto",
     "roost/accounts/v1/accounts.proto",
     "roost/admin/v1/admin.proto",
+    "roost/storage/v1/backup.proto",
     "roost/storage/v1/cluster.proto",
     "roost/storage/v1/command.proto",
     "roost/storage/v1/rows.proto",
@@ -28,6 +29,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let clients = protox::compile(CLIENT_FILES, ["proto"])?;
     let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("client_descriptors.bin"), clients.encode_to_vec())?;
+    let all = protox::compile(FILES, ["proto"])?;
+    std::fs::write(out.join("descriptors.bin"), all.encode_to_vec())?;
     tonic_prost_build::configure()
         .bytes(".")
         // Large and rare. Otherwise every message between nodes would have their size.
@@ -40,7 +43,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".roost.storage.v1.SendItem.about")
         // Only services have one.
         .boxed(".roost.storage.v1.User.webhook")
-        .compile_fds(protox::compile(FILES, ["proto"])?)?;
+        .compile_fds(all)?;
     // Generates the session code again, with smaller buffers. Only sessions are so numerous that their buffers matter.
     tonic_prost_build::configure()
         .bytes(".")

@@ -41,6 +41,7 @@ pub struct Cli {
     credentials: PathBuf,
     token: Option<PathBuf>,
     ca: Option<PathBuf>,
+    env: Vec<(String, String)>,
 }
 
 /// The result of a call.
@@ -86,6 +87,7 @@ impl Cli {
             credentials: directory.join("credentials"),
             token: Some(token),
             ca: None,
+            env: Vec::new(),
         })
     }
 
@@ -125,6 +127,15 @@ impl Cli {
         }
     }
 
+    /// The same calls with these environment variables.
+    #[must_use]
+    pub fn env(&self, env: Vec<(String, String)>) -> Self {
+        Self {
+            env,
+            ..self.clone()
+        }
+    }
+
     /// The file with the credentials of a device.
     #[must_use]
     pub fn credentials_file(&self, user: &str, device: &str) -> PathBuf {
@@ -147,6 +158,7 @@ impl Cli {
             .env_remove("ROOST_CA")
             .env("ROOST_SERVER", &self.servers)
             .env("ROOST_ADMIN_SERVER", &self.admin_servers)
+            .envs(self.env.iter().cloned())
             .current_dir(self.credentials.parent().unwrap_or(Path::new("/")))
             .kill_on_drop(true)
             .stdin(Stdio::null())

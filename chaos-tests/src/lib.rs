@@ -5,9 +5,10 @@
 //! that writes it, and a [`workload`] runs many of them. The [`lab`] is the cluster under test. [`cli`] calls the command
 //! line, and [`accounts`] calls the service for sign-up. [`phones`] receive the PINs. [`hosts`] run nodes whose links can be
 //! broken, a [`nemesis`] injects faults and proves them, and a [`runner`] combines all of it (`cargo xtask chaos`).
-//! [`traffic`] decrypts what nodes send each other. The tests never link the node's code; they reach a node as users do.
+//! [`traffic`] decrypts what nodes send each other, and [`backups`] writes and restores them. The tests never link the node's code; they reach a node as users do.
 
 pub mod accounts;
+pub mod backups;
 pub mod checker;
 pub mod cli;
 pub mod history;

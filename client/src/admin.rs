@@ -1,19 +1,22 @@
 //! Calls to the cluster's admin service.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use roost_proto::admin::admin_client::AdminClient;
 use roost_proto::admin::{
-    Account, AddDeviceRequest, AddDeviceResponse, ChangeServiceRequest, ChangeServiceResponse,
-    ExportAccountRequest, ExportedRow, ListAccountsRequest, PauseMovesRequest, RecoverShardRequest,
-    RecoverShardResponse, RemoveAccountRequest, RemoveDeviceRequest, SetStandingRequest,
-    SetStandingResponse, ShardLoss, StatusRequest, StatusResponse, SuspendAccountRequest,
-    UnlockAccountRequest,
+    Account, AddDeviceRequest, AddDeviceResponse, BackupChunk, BeginBackupRequest,
+    ChangeServiceRequest, ChangeServiceResponse, ChangeTokenRequest, Cut, ExportAccountRequest,
+    ExportedRow, FinishBackupRequest, FinishUpgradeRequest, ListAccountsRequest, PauseMovesRequest,
+    ReadBackupRequest, RecoverShardRequest, RecoverShardResponse, RemoveAccountRequest,
+    RemoveDeviceRequest, SetStandingRequest, SetStandingResponse, ShardLoss, StatusRequest,
+    StatusResponse, SuspendAccountRequest, UnlockAccountRequest, read_backup_request,
 };
 use roost_proto::storage::service_change::Change;
 use roost_proto::storage::{ServiceChange, Standing};
 use roost_proto::v1::Code;
 use tonic::transport::Channel;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, Streaming};
 
 use crate::calls::{CallError, Calls, refusal};
 use crate::error::Refusal;
@@ -21,6 +24,9 @@ use crate::tls::Trust;
 
 /// Large enough for a status, which names every shard and replica.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
+
+/// How long the next chunk of a backup may take. The server tries several nodes for it.
+const CHUNK_WITHIN: Duration = Duration::from_secs(60);
 
 /// Why an admin call failed.
 #[derive(Debug, thiserror::Error)]
@@ -330,6 +336,69 @@ impl Admin {
         .map(drop)
     }
 
+    /// Activates the highest feature level that all nodes understand, and returns it.
+    ///
+    /// # Errors
+    /// When some node is behind the others, or the call fails.
+    pub async fn finish_upgrade(&self) -> Result<u32, AdminError> {
+        let finished = self.call(FinishUpgradeRequest {}, async |mut client, request| {
+            client.finish_upgrade(request).await
+        });
+        Ok(finished.await?.active_level)
+    }
+
+    /// Ends the token of this client. Each node writes the new one to its data directory.
+    ///
+    /// # Errors
+    /// When the call fails. If an answer was lost, the token has ended, and the error is [`AdminError::Unauthenticated`].
+    pub async fn change_token(&self) -> Result<(), AdminError> {
+        self.call(ChangeTokenRequest {}, async |mut client, request| {
+            client.change_token(request).await
+        })
+        .await
+        .map(drop)
+    }
+
+    /// Freezes the states of all user shards for a backup.
+    ///
+    /// # Errors
+    /// When a shard has no leader, or the call fails.
+    pub async fn begin_backup(&self) -> Result<Cut, AdminError> {
+        self.call(BeginBackupRequest {}, async |mut client, request| {
+            client.begin_backup(request).await
+        })
+        .await
+    }
+
+    /// Begins to read a frozen state, or a file.
+    ///
+    /// # Errors
+    /// When the file has been deleted (`NOT_FOUND`), or the call fails.
+    pub async fn read_backup(
+        &self,
+        part: read_backup_request::Part,
+    ) -> Result<BackupChunks, AdminError> {
+        let request = ReadBackupRequest { part: Some(part) };
+        self.call(request, async |mut client, request| {
+            client.read_backup(request).await
+        })
+        .await
+        .map(BackupChunks)
+    }
+
+    /// Records that the backup of the cut with this time is complete.
+    ///
+    /// # Errors
+    /// When the call fails.
+    pub async fn finish_backup(&self, time_ms: u64) -> Result<(), AdminError> {
+        self.call(
+            FinishBackupRequest { time_ms },
+            async |mut client, request| client.finish_backup(request).await,
+        )
+        .await
+        .map(drop)
+    }
+
     async fn call<Q: Clone, A>(
         &self,
         message: Q,
@@ -338,6 +407,25 @@ impl Admin {
         let client =
             |channel| AdminClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         Ok(self.calls.call(client, message, call).await?)
+    }
+}
+
+/// The chunks of one part of a backup.
+#[derive(Debug)]
+pub struct BackupChunks(Streaming<BackupChunk>);
+
+impl BackupChunks {
+    /// The next chunk; `None` after the last.
+    ///
+    /// # Errors
+    /// When the part cannot be read to its end.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, AdminError> {
+        let late = |_| Refusal::of(Code::Unavailable, "the server sends no more chunks");
+        let chunk = tokio::time::timeout(CHUNK_WITHIN, self.0.message()).await;
+        let chunk = chunk
+            .map_err(late)?
+            .map_err(|status| of("the server", &status))?;
+        Ok(chunk.map(|chunk| chunk.bytes))
     }
 }
 

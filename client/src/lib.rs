@@ -51,7 +51,7 @@ mod turns;
 mod window;
 
 pub use accounts::{Accounts, OwnAccount, SentPin};
-pub use admin::{Admin, AdminError};
+pub use admin::{Admin, AdminError, BackupChunks};
 pub use client::{Client, SendHandle};
 pub use credentials::{Credentials, CredentialsError, NewDevice};
 pub use error::{Error, Refusal, Trouble};

@@ -408,6 +408,44 @@ tests:
         runbook: "docs/RUNBOOK.md#roostdiskfilling"
   - eval_time: 10h
     alertname: RoostDiskFilling
+# A comparison finds a difference at 10 min.
+- interval: 1m
+  input_series:
+  - series: 'roost_replica_different_states_total{job="roost",instance="roost-0:7600"}'
+    values: '0x9 1x200'
+  alert_rule_test:
+  - eval_time: 5m
+    alertname: RoostReplicasDiffer
+  - eval_time: 90m
+    alertname: RoostReplicasDiffer
+    exp_alerts:
+    - exp_labels: {job: roost, instance: roost-0:7600, severity: critical}
+      exp_annotations:
+        summary: "A replica on node roost-0:7600 has another state than a replica of the same shard."
+        description: "This is a bug, or damage that no checksum has found. The node's log names the shard."
+        runbook: "docs/RUNBOOK.md#roostreplicasdiffer"
+  - eval_time: 150m
+    alertname: RoostReplicasDiffer
+# The backup is 25 hours old at first, and a new one is made after 2 hours. One node is cut off, and does not learn of it.
+- interval: 1m
+  input_series:
+  - series: 'roost_node_backup_age_seconds{job="roost",instance="roost-0:7600"}'
+    values: '90000+60x119 0+60x60'
+  - series: 'roost_node_backup_age_seconds{job="roost",instance="roost-1:7600"}'
+    values: '90000+60x180'
+  alert_rule_test:
+  - eval_time: 30m
+    alertname: RoostBackupOld
+  - eval_time: 90m
+    alertname: RoostBackupOld
+    exp_alerts:
+    - exp_labels: {job: roost, severity: warning}
+      exp_annotations:
+        summary: "The newest complete backup is older than 26 hours."
+        description: "A restoration would undo all that has happened since."
+        runbook: "docs/RUNBOOK.md#roostbackupold"
+  - eval_time: 130m
+    alertname: RoostBackupOld
 # The bucket drops one request at 5 min, and is gone from 30 min to 60 min.
 - interval: 1m
   input_series:

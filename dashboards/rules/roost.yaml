@@ -152,6 +152,22 @@ groups:
       summary: Node {{ $labels.instance }} has {{ $value }} damaged or lost replicas.
       description: The other nodes still serve. The replicas are renewed from them. Do not stop another node now.
       runbook: docs/RUNBOOK.md#roostdamagefound
+  - alert: RoostReplicasDiffer
+    # Longer than raft.compare_ms, so that a difference which stays keeps the alert.
+    expr: increase(roost_replica_different_states_total[2h]) > 0
+    labels: {severity: critical}
+    annotations:
+      summary: A replica on node {{ $labels.instance }} has another state than a replica of the same shard.
+      description: This is a bug, or damage that no checksum has found. The node's log names the shard.
+      runbook: docs/RUNBOOK.md#roostreplicasdiffer
+  - alert: RoostBackupOld
+    expr: min by (job) (roost_node_backup_age_seconds) > 26 * 3600
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: The newest complete backup is older than 26 hours.
+      description: A restoration would undo all that has happened since.
+      runbook: docs/RUNBOOK.md#roostbackupold
 
 - name: roost-disks
   rules:

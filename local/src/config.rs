@@ -51,6 +51,8 @@ pub struct Overrides {
     pub toml: String,
     /// Variables added to the environment of its process.
     pub env: BTreeMap<OsString, OsString>,
+    /// Its program, if not the cluster's.
+    pub binary: Option<PathBuf>,
     /// A prefix of the command, for example `ip netns exec host-2` or `strace -f -o FILE`.
     pub prefix: Vec<OsString>,
 }

@@ -172,7 +172,22 @@ impl Node {
         Ok(())
     }
 
-    fn write_config(&self) -> Result<(), Error> {
+    /// Writes the config again, and sends SIGHUP, so that the node reads it.
+    ///
+    /// # Errors
+    ///
+    /// When it is not running, or the file cannot be written.
+    pub fn reload(&self) -> Result<(), Error> {
+        self.write_config()?;
+        self.signal("reload", Signal::HUP)
+    }
+
+    /// Writes the config, and creates the data directory.
+    ///
+    /// # Errors
+    ///
+    /// When a file cannot be written.
+    pub fn write_config(&self) -> Result<(), Error> {
         let text = self.config.text(self.k, &self.overrides)?;
         let data_dir = self.data_dir();
         fs::create_dir_all(&data_dir).map_err(Error::file(&data_dir))?;
@@ -184,11 +199,13 @@ impl Node {
         let log_file = self.log_file();
         let output = log::open(&log_file)?;
         let errors = output.try_clone().map_err(Error::file(&log_file))?;
-        let mut words = self.overrides.prefix.iter().cloned().chain([self
-            .config
+        let binary = self
+            .overrides
             .binary
-            .clone()
-            .into_os_string()]);
+            .as_ref()
+            .unwrap_or(&self.config.binary);
+        let prefix = self.overrides.prefix.iter().cloned();
+        let mut words = prefix.chain([binary.into()]);
         let program = words.next().unwrap_or_default();
         Command::new(&program)
             .args(words)

@@ -13,6 +13,7 @@ pub mod telemetry;
 pub mod types;
 pub mod versions;
 
+pub mod admin_log;
 pub mod auth;
 pub mod blobs;
 pub mod cluster;
@@ -43,6 +44,7 @@ pub mod session;
 pub mod media;
 pub mod services;
 
+pub mod backup;
 pub mod gate;
 
 mod xmpp;
@@ -57,6 +59,8 @@ pub mod node;
 #[doc(hidden)]
 pub mod fuzzing;
 
+#[cfg(test)]
+mod recorded;
 #[cfg(test)]
 mod reference;
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -154,7 +155,7 @@ impl<K: Eq + Hash> Meters<K> {
 /// A rate of bytes for work that can wait, such as uploads.
 #[derive(Debug)]
 pub struct Pace {
-    bytes_per_second: u64,
+    bytes_per_second: AtomicU64,
     /// When the next bytes may go.
     next: tokio::sync::Mutex<Option<Instant>>,
 }
@@ -164,21 +165,31 @@ impl Pace {
     #[must_use]
     pub fn new(bytes_per_second: u64) -> Self {
         Self {
-            bytes_per_second: bytes_per_second.max(1),
+            bytes_per_second: bytes_per_second.max(1).into(),
             next: tokio::sync::Mutex::default(),
         }
+    }
+
+    /// Changes the rate.
+    pub fn set(&self, bytes_per_second: u64) {
+        self.bytes_per_second
+            .store(bytes_per_second.max(1), Ordering::Relaxed);
+    }
+
+    fn rate(&self) -> u64 {
+        self.bytes_per_second.load(Ordering::Relaxed)
     }
 
     /// A separate rate for work that timed out `attempts` times. Each time-out doubles the rate.
     #[must_use]
     pub fn hurried(&self, attempts: u32) -> Self {
         let times = 1_u64.checked_shl(attempts).unwrap_or(u64::MAX);
-        Self::new(self.bytes_per_second.saturating_mul(times))
+        Self::new(self.rate().saturating_mul(times))
     }
 
     /// Returns when `bytes` more may be sent, or taken.
     pub async fn wait(&self, bytes: usize) {
-        let takes = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64);
+        let takes = Duration::from_secs_f64(bytes as f64 / self.rate() as f64);
         let mut next = self.next.lock().await;
         let now = Instant::now();
         // Unused time gives no credit for later.

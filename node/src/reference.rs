@@ -132,7 +132,13 @@ fn row(prefix: &str, setting: &Documentation, default: &Value) -> String {
     let range = range.as_ref().map_or_else(String::new, |(min, max)| {
         format!("{} to {}", readable(field, min), readable(field, max))
     });
-    format!("| `{prefix}{field}` | {default} | {range} | {text} |\n")
+    let is_reloaded = crate::config::RELOADED.contains(&&*format!("{prefix}{field}"));
+    let reload = if is_reloaded {
+        " Changes with SIGHUP."
+    } else {
+        ""
+    };
+    format!("| `{prefix}{field}` | {default} | {range} | {text}{reload} |\n")
 }
 
 /// A number, with the largest unit that divides it: `65536 (64 KiB)`.

@@ -2,7 +2,7 @@
 //!
 //! Without the feature `sabotage`, [`on`] is a constant `false`, and its uses compile to nothing. With the feature, a
 //! process breaks the one promise that `ROOST_SABOTAGE` names, and none without that variable. `tests/it/teeth.rs` names the
-//! violation that each break must raise. A wrong clock and a slow disk break no promise, and have their own variables.
+//! violation that each break must raise. A wrong clock, a slow disk and a later version break no promise, and have their own variables.
 
 #[cfg(all(feature = "sabotage", not(debug_assertions)))]
 compile_error!("the feature `sabotage` breaks promises on purpose: no release may contain it");
@@ -177,4 +177,21 @@ pub fn sync_delay() -> std::time::Duration {
 #[must_use]
 pub const fn sync_delay() -> std::time::Duration {
     std::time::Duration::ZERO
+}
+
+/// By how many feature levels this process pretends to be ahead: 1 if `ROOST_SABOTAGE_NEXT_LEVEL` is set and not empty.
+#[cfg(feature = "sabotage")]
+#[must_use]
+pub fn levels_ahead() -> u32 {
+    static AHEAD: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
+        std::env::var_os("ROOST_SABOTAGE_NEXT_LEVEL").is_some_and(|set| !set.is_empty())
+    });
+    u32::from(*AHEAD)
+}
+
+/// Always zero.
+#[cfg(not(feature = "sabotage"))]
+#[must_use]
+pub const fn levels_ahead() -> u32 {
+    0
 }

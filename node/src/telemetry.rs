@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::{SubscriberInitExt as _, TryInitError};
+use tracing_subscriber::{EnvFilter, Registry, reload};
 
 use crate::config::{Log, LogFormat};
 
@@ -24,14 +25,32 @@ pub enum Error {
     /// Another subscriber is already installed.
     #[error("the events of this process already go to another subscriber: {0}")]
     Taken(#[from] TryInitError),
+    /// The subscriber is gone.
+    #[error("log.filter cannot be changed: {0}")]
+    Gone(#[from] reload::Error),
+}
+
+/// Decides which events are logged.
+pub struct Filter(reload::Handle<EnvFilter, Registry>);
+
+impl Filter {
+    /// Takes over `log.filter`.
+    ///
+    /// # Errors
+    /// [`Error::Filter`] for a config error.
+    pub fn set(&self, log: &Log) -> Result<(), Error> {
+        Ok(self.0.reload(EnvFilter::try_new(&log.filter)?)?)
+    }
 }
 
 /// Sends all events of this process to standard error from now on. Call it once, before anything else.
 ///
 /// # Errors
 /// [`Error::Filter`] for a config error, [`Error::Taken`] the second time.
-pub fn init(log: &Log) -> Result<(), Error> {
-    Ok(subscriber(log, std::io::stderr)?.try_init()?)
+pub fn init(log: &Log) -> Result<Filter, Error> {
+    let (subscriber, filter) = subscriber(log, std::io::stderr)?;
+    subscriber.try_init()?;
+    Ok(filter)
 }
 
 /// Limits log lines about events that a client can cause at any rate. The first event is logged at once. After it there
@@ -84,18 +103,20 @@ impl Default for Throttle {
     }
 }
 
-fn subscriber<W>(log: &Log, writer: W) -> Result<Box<dyn tracing::Subscriber + Send + Sync>, Error>
+type Subscriber = Box<dyn tracing::Subscriber + Send + Sync>;
+
+fn subscriber<W>(log: &Log, writer: W) -> Result<(Subscriber, Filter), Error>
 where
     W: for<'a> MakeWriter<'a> + Send + Sync + 'static,
 {
-    let filter = EnvFilter::try_new(&log.filter)?;
-    let builder = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(writer);
-    Ok(match log.format {
-        LogFormat::Text => Box::new(builder.with_ansi(false).finish()),
-        LogFormat::Json => Box::new(builder.json().flatten_event(true).finish()),
-    })
+    let (filter, handle) = reload::Layer::new(EnvFilter::try_new(&log.filter)?);
+    let filtered = Registry::default().with(filter);
+    let lines = tracing_subscriber::fmt::layer().with_writer(writer);
+    let subscriber: Subscriber = match log.format {
+        LogFormat::Text => Box::new(filtered.with(lines.with_ansi(false))),
+        LogFormat::Json => Box::new(filtered.with(lines.json().flatten_event(true))),
+    };
+    Ok((subscriber, Filter(handle)))
 }
 
 #[cfg(test)]
@@ -125,7 +146,7 @@ mod tests {
             filter: filter.to_owned(),
             format,
         };
-        let subscriber = subscriber(&log, move || writer.clone()).expect("a filter");
+        let (subscriber, _) = subscriber(&log, move || writer.clone()).expect("a filter");
         tracing::subscriber::with_default(subscriber, || {
             tracing::info!(shard = 3, "leader elected");
             tracing::debug!("traffic");

@@ -29,7 +29,7 @@ use crate::limits::Meters;
 use crate::peer::{self, AttachmentId, Lane, Peers, PushSink, StoreAges};
 use crate::raft::{GroupConfig, RaftGroup, Timing};
 use crate::replica::clock::ShardClock;
-use crate::replica::{self, Bounds, JobQueues, Parts, Replicas};
+use crate::replica::{self, Bounds, JobQueues, Parts, Replicas, Rules, RulesNow};
 use crate::router::{Allowance, Router};
 use crate::shard::UserShard;
 use crate::storage::Store;
@@ -100,7 +100,7 @@ pub(crate) fn parts(group: &Arc<RaftGroup>) -> Parts {
     Parts {
         shard: SHARD,
         clock: noon(),
-        limits: limits(),
+        rules: rules(),
         bounds: Bounds {
             batch_entries_max: 4,
             batch_bytes_max: 1 << 20,
@@ -114,9 +114,16 @@ pub(crate) fn parts(group: &Arc<RaftGroup>) -> Parts {
         disk_low: Arc::new(|| false),
         vitals: Arc::default(),
         disk_hangs: watch::channel(false).1,
-        feature_level: Arc::new(|_| crate::versions::FEATURE_LEVEL),
         group: Arc::clone(group),
     }
+}
+
+/// [`limits`], and the newest feature level.
+pub(crate) fn rules() -> RulesNow {
+    Arc::new(|| Rules {
+        limits: limits(),
+        level: crate::versions::FEATURE_LEVEL,
+    })
 }
 
 /// Limits that no test reaches.
@@ -406,6 +413,7 @@ fn context(shards: u32) -> Arc<NodeContext> {
             name: String::new(),
             ..Config::default()
         },
+        reloaded: watch::Sender::default(),
         request_timeout: REQUEST_TIMEOUT,
         syncer: Arc::new(Syncer::inline(Arc::clone(&store), |_| ())),
         ages: Arc::new(StoreAges::new(1, 1, Arc::clone(&store)).unwrap()),

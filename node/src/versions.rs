@@ -1,15 +1,26 @@
 //! The versions that this build speaks and understands. `roost --version`, links between nodes, proposers and apply all
 //! use these.
 //!
-//! The **feature level** is the version of the commands in a shard's log. A build understands a range of levels, which
-//! its node's record announces. A leader proposes only what every voter understands ([`common_level`]). Nodes without a
-//! common level open no link ([`check_levels`]). A replica that finds an unknown level in its log stops
-//! ([`understands`]), because skipping a command would make it diverge.
+//! The **feature level** is the version of the commands and rows of shards. A build understands a range of levels, which its node's
+//! record announces. The cluster uses the formats of its **active level**, which rises only after all nodes understand a higher one
+//! (`meta/levels.rs`). Until then every node can go back to its former program. Nodes without a common level open no link
+//! ([`check_levels`]). A replica that finds an unknown level in its log or state stops ([`understands`]), because it would diverge.
+//! `CONTRIBUTING.md` shows how a format is changed.
 
 use roost_proto::storage::NodeRecord;
 use roost_proto::storage::command::Command;
 
-/// The newest feature level. It rises with each new command, and with each new field that changes what a command does.
+use crate::sabotage;
+
+/// The version of this program, with the commit that it was built from.
+pub const PROGRAM: &str = concat!(
+    env!("CARGO_PKG_VERSION"),
+    " (commit ",
+    env!("ROOST_COMMIT"),
+    ")"
+);
+
+/// The newest feature level. It rises with each new command, and with each new field of a command or a row.
 pub const FEATURE_LEVEL: u32 = 1;
 
 /// The oldest feature level that this build understands. Nodes of two consecutive versions always work in one cluster.
@@ -24,6 +35,12 @@ pub const PEER_WIRE_MIN: u32 = 1;
 /// The client API: the number in the package name `roost.v1`.
 pub const CLIENT_WIRE: u32 = 1;
 
+/// The newest feature level of this process: [`FEATURE_LEVEL`], unless a test lets it pretend to be a later program.
+#[must_use]
+pub fn feature_level() -> u32 {
+    FEATURE_LEVEL + sabotage::levels_ahead()
+}
+
 /// The feature level that a replica needs to apply a command.
 #[must_use]
 pub fn level_of(_command: &Command) -> u32 {
@@ -34,13 +51,25 @@ pub fn level_of(_command: &Command) -> u32 {
 /// Whether this build applies commands of a level.
 #[must_use]
 pub fn understands(level: u32) -> bool {
-    (FEATURE_LEVEL_MIN..=FEATURE_LEVEL).contains(&level)
+    (FEATURE_LEVEL_MIN..=feature_level()).contains(&level)
 }
 
-/// The newest feature level that all voters understand, from the newest level that each has announced.
-#[must_use]
-pub fn common_level(voters: impl IntoIterator<Item = u32>) -> u32 {
-    voters.into_iter().fold(FEATURE_LEVEL, u32::min)
+/// Checks that a program with the feature levels from `min` to `max` can run in a cluster with this active level.
+///
+/// # Errors
+/// The reason, for the operator.
+pub fn check_active(active: u32, min: u32, max: u32) -> Result<(), String> {
+    let advice = match active {
+        0 if min > 0 => {
+            "its data is from before the first release, so begin with an empty data directory"
+        }
+        _ if active > max => "an upgrade was finished, so run the newer program",
+        _ if active < min => "upgrade one version at a time, and finish each upgrade",
+        _ => return Ok(()),
+    };
+    Err(format!(
+        "the cluster's active feature level is {active}, and this program understands {min} to {max}: {advice}"
+    ))
 }
 
 /// Checks that another node's range of feature levels, from `min` to `max`, and this build's have a level in common.
@@ -48,21 +77,23 @@ pub fn common_level(voters: impl IntoIterator<Item = u32>) -> u32 {
 /// # Errors
 /// The reason, for the operator.
 pub fn check_levels(min: u32, max: u32) -> Result<(), String> {
-    if min <= FEATURE_LEVEL && FEATURE_LEVEL_MIN <= max {
+    let newest = feature_level();
+    if min <= newest && FEATURE_LEVEL_MIN <= max {
         return Ok(());
     }
     Err(format!(
         "the other node understands feature levels {min} to {max}, and this node {FEATURE_LEVEL_MIN} to \
-         {FEATURE_LEVEL}: upgrade one version at a time"
+         {newest}: upgrade one version at a time"
     ))
 }
 
-/// Adds the feature levels of this build to a node's record.
+/// Adds the version and the feature levels of this build to a node's record.
 #[must_use]
 pub fn announced(record: NodeRecord) -> NodeRecord {
     NodeRecord {
         feature_level_min: FEATURE_LEVEL_MIN,
-        feature_level: FEATURE_LEVEL,
+        feature_level: feature_level(),
+        version: PROGRAM.to_owned(),
         ..record
     }
 }
@@ -72,15 +103,6 @@ mod tests {
     use roost_proto::storage::SweepIds;
 
     use super::*;
-
-    #[test]
-    fn the_oldest_voter_decides_what_is_proposed() {
-        assert_eq!(
-            common_level([FEATURE_LEVEL + 1, FEATURE_LEVEL + 2]),
-            FEATURE_LEVEL
-        );
-        assert_eq!(common_level([FEATURE_LEVEL + 1, 0, FEATURE_LEVEL]), 0);
-    }
 
     #[test]
     fn ranges_that_do_not_meet_are_refused() {

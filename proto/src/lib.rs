@@ -16,6 +16,9 @@ pub use roost::v1;
 pub const CLIENT_DESCRIPTORS: &[u8] =
     include_bytes!(concat!(env!("OUT_DIR"), "/client_descriptors.bin"));
 
+/// All .proto files, in the same form. A test compares them with those of earlier versions.
+pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+
 impl v1::Reference {
     /// Whether the message edits or deletes the earlier one.
     #[must_use]

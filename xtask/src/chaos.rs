@@ -5,6 +5,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
+use crate::next;
 use crate::packages;
 use crate::story;
 use crate::web;
@@ -33,6 +34,24 @@ pub(crate) fn has_hosts() -> bool {
 ///
 /// When a missing tool cannot be installed, the SDK cannot be built, or the cluster broke a promise.
 pub(crate) fn run_with(workspace: &Workspace, options: &[&str]) -> Result<()> {
+    run(&mut prepare(workspace, options)?).context("the cluster did not pass")
+}
+
+/// Plays the scenario `mixed-versions` with a program whose formats really differ.
+///
+/// # Errors
+///
+/// As [`run_with`], and when that program cannot be built.
+pub(crate) fn upgrade(workspace: &Workspace, options: &[&str]) -> Result<()> {
+    let mut chaos = prepare(
+        workspace,
+        &[&["--scenario", "mixed-versions"], options].concat(),
+    )?;
+    chaos.env("ROOST_NEXT_BIN", next::build(workspace)?);
+    run(&mut chaos).context("the upgrade did not pass")
+}
+
+fn prepare(workspace: &Workspace, options: &[&str]) -> Result<Command> {
     if !options.contains(&"--list") {
         packages::install(&missing())?;
         ensure!(
@@ -57,7 +76,7 @@ pub(crate) fn run_with(workspace: &Workspace, options: &[&str]) -> Result<()> {
     if !says("--out") {
         chaos.arg("--out").arg(workspace.target.join("chaos"));
     }
-    run(&mut chaos).context("the cluster did not pass")
+    Ok(chaos)
 }
 
 /// The commit under test, with a mark if the checkout has uncommitted changes.

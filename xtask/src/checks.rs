@@ -16,6 +16,7 @@ use crate::dependencies;
 use crate::documents;
 use crate::fuzz;
 use crate::help;
+use crate::next;
 use crate::packages::{
     ensure_browser, ensure_javascript, ensure_openssl, ensure_prometheus, ensure_python,
     ensure_strace, ensure_xmpp_clients, is_root,
@@ -36,10 +37,12 @@ const SIMULATION: &str = "simulation::";
 const TEETH: &str = "teeth::";
 
 /// Scenarios that together have every fault at least once. A test next to the scenarios makes sure of that.
-const ALL_FAULTS: &str = "smoke,wide,kill-half,kill-minority+pair+triple,accounts,growth";
+const ALL_FAULTS: &str =
+    "smoke,wide,kill-half,kill-minority+pair+triple,accounts,backup-restore+mixed-versions,growth";
 
 /// Those of them that need no root.
-const WITHOUT_ROOT: &str = "laptop,wide,kill-half,kill-minority,accounts,growth";
+const WITHOUT_ROOT: &str =
+    "laptop,wide,kill-half,kill-minority,accounts,backup-restore+mixed-versions,growth";
 
 /// How long libFuzzer runs for each target in the full run. The unit tests play fixed inputs in every run.
 const FUZZ_SECONDS: u64 = 30;
@@ -63,6 +66,7 @@ pub(crate) fn run_all(workspace: &Workspace, full: bool) -> Result<bool> {
             run(workspace.cargo().args(["fmt", "--all", "--check"]))
         }),
         check("dependencies", || dependencies::review(workspace)),
+        check("example of a changed format", || next::check(workspace)),
         check("lints", || lints(workspace)),
     ];
     let build = check("build", || build(workspace));
@@ -215,8 +219,8 @@ fn process_tests(workspace: &Workspace, mut integration: Vec<String>, full: bool
     run(choose(&mut tests, &integration))
 }
 
-/// Every fault with a fixed seed; in the full run all again, for longer and with another seed. Without root only the
-/// faults that do not need it.
+/// Every fault with a fixed seed; in the full run all again, for longer and with another seed, and an upgrade that
+/// changes formats. Without root only the faults that do not need it.
 fn attacks(workspace: &Workspace, full: bool) -> Result<()> {
     if !chaos::has_hosts() {
         println!("not run: this system gives network namespaces only to root; run as root");
@@ -232,7 +236,8 @@ fn attacks(workspace: &Workspace, full: bool) -> Result<()> {
     }
     attack(ALL_FAULTS, "1", "2")?;
     if full {
-        attack(ALL_FAULTS, "2", "6")
+        attack(ALL_FAULTS, "2", "6")?;
+        chaos::upgrade(workspace, &["--seed", "3"])
     } else {
         Ok(())
     }

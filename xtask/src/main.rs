@@ -22,6 +22,7 @@ mod fuzz;
 mod help;
 mod image;
 mod licence;
+mod next;
 mod packages;
 mod rocksdb;
 mod story;
@@ -42,6 +43,7 @@ usage: cargo xtask COMMAND
   demo              play the demo: a node dies by kill -9 and no message is lost
   test [--full]     everything that continuous integration runs; --full adds what takes long
   chaos [OPTIONS]   break a cluster under load and check its promises; --list names the ways, --help the options
+  next [OPTIONS]    build the example of a changed format, and play the upgrade to it under load; OPTIONS as for chaos
   fuzz [--seconds N] [TARGET]
                     let libFuzzer search for inputs that make a decoder panic: all targets, each for N seconds [60]
   bench [OPTIONS]   measure the release build: --row A,B, --peers, --json FILE, --html FILE, --quick; --table writes the
@@ -73,6 +75,7 @@ fn main() -> ExitCode {
         ["test"] => test(false),
         ["test", "--full"] => test(true),
         ["chaos", options @ ..] => chaos(options),
+        ["next", options @ ..] => ready().and_then(|workspace| chaos::upgrade(&workspace, options)),
         ["fuzz", options @ ..] => ready().and_then(|workspace| fuzz::run_with(&workspace, options)),
         ["bench", options @ ..] => {
             ready().and_then(|workspace| bench::run_with(&workspace, options))

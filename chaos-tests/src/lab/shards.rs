@@ -70,6 +70,28 @@ impl Lab {
         holders.collect()
     }
 
+    /// Whether every shard has this number of replicas, each with a vote.
+    ///
+    /// # Errors
+    /// When the cluster has written no token.
+    pub async fn has_replicas(&self, replicas: usize) -> Result<bool> {
+        // A node that has just become ready may not answer yet.
+        let Ok(status) = self.admin()?.status().await else {
+            return Ok(false);
+        };
+        Ok(status.shards.iter().all(|shard| {
+            let votes = |role: &str| matches!(role, "leader" | "follower");
+            let voting = shard.replicas.iter().filter(|replica| votes(&replica.role));
+            voting.count() == replicas && shard.replicas.len() == replicas
+        }))
+    }
+
+    /// The number of user shards.
+    #[must_use]
+    pub fn shards(&self) -> u32 {
+        self.shards
+    }
+
     fn number_of(&self, name: &str) -> Option<u16> {
         let nodes = self.cluster.nodes();
         nodes

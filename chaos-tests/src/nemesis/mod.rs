@@ -3,6 +3,7 @@
 //! A fault without effect is an error, and so is a fault that the hosts cannot inject: no fault is skipped. The victims are
 //! drawn from the run's seed, so that a seed repeats a run as far as real processes allow.
 
+pub mod backup;
 pub mod calls;
 pub mod clock;
 pub mod crowd;
@@ -20,6 +21,7 @@ pub mod rivals;
 pub mod slow;
 pub mod together;
 pub mod transit;
+pub mod versions;
 pub mod weather;
 pub mod wiped;
 
@@ -322,14 +324,6 @@ impl Field {
         if nodes.any(|node| node.data_dir().join(SET_ASIDE).exists()) {
             return Ok(false);
         }
-        // A node that has just become ready may not answer yet.
-        let Ok(status) = self.lab.admin()?.status().await else {
-            return Ok(false);
-        };
-        Ok(status.shards.iter().all(|shard| {
-            let votes = |role: &str| matches!(role, "leader" | "follower");
-            let voting = shard.replicas.iter().filter(|replica| votes(&replica.role));
-            voting.count() == self.replicas && shard.replicas.len() == self.replicas
-        }))
+        self.lab.has_replicas(self.replicas).await
     }
 }

@@ -35,6 +35,7 @@ pub(super) async fn judge(
         .collect();
     failures.extend(lifeless(&rows));
     failures.extend(too_slow(&rows));
+    failures.extend(diverged(&field));
     let verdict = Verdict::new(options, &history, violations, rows, &gaps, failures);
     // The joined names of several faults can be too long for a file name.
     let name: String = options.scenario.name.chars().take(NAME_MAX).collect();
@@ -86,6 +87,18 @@ fn lifeless(rows: &[Row]) -> Vec<String> {
         }
     }
     found
+}
+
+/// Checks that the replicas, which compare their states all the time, have found no difference.
+fn diverged(field: &Field) -> Option<String> {
+    // A host whose node has never run has no log.
+    let mut logs = (1..=field.nodes()).filter_map(|k| field.lab.log(k).ok());
+    logs.find_map(|log| {
+        let line = log
+            .lines()
+            .find(|line| line.contains("have different states"));
+        line.map(str::to_owned)
+    })
 }
 
 /// Checks how fast the shards of dead leaders accept messages again.

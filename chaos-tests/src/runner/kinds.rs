@@ -8,6 +8,7 @@ use super::needs::{
 use super::parts::PARTS;
 use crate::hosts::{Delay, Harm};
 use crate::nemesis::Fault;
+use crate::nemesis::backup::BackupRestore;
 use crate::nemesis::calls::{Calls, Failing};
 use crate::nemesis::clock::{Drift, Jump};
 use crate::nemesis::crowd::Crowd;
@@ -25,6 +26,7 @@ use crate::nemesis::rivals::{Experiment, Rival};
 use crate::nemesis::slow::SlowDisks;
 use crate::nemesis::together::Together;
 use crate::nemesis::transit::Snapshots;
+use crate::nemesis::versions::MixedVersions;
 use crate::nemesis::weather::{Late, Loss, Squeeze};
 use crate::nemesis::wiped::Wiped;
 
@@ -47,6 +49,7 @@ impl Kind {
         match self.name {
             "wiped" => return "C8, C9: the node has no vote, the other nodes serve",
             "founding-race" => return "no second cluster is created",
+            "backup-restore" => return "C8, and every message that waited at the cut is restored",
             "kill-half" => return "C8: shards with a majority serve, the other shards wait",
             _ => {}
         }
@@ -374,6 +377,18 @@ pub const KINDS: &[Kind] = &[
         about: "a leader's clock runs 10% too fast",
         needs: CLOCKS,
         make: || Box::<Drift>::default(),
+    },
+    Kind {
+        name: "mixed-versions",
+        about: "the next program beside this one: up, down and up again, with kills and partitions; then its level becomes active",
+        needs: NOTHING,
+        make: || Box::<MixedVersions>::default(),
+    },
+    Kind {
+        name: "backup-restore",
+        about: "a backup while a leader is killed; it is restored as a second cluster, which grows to five nodes",
+        needs: NOTHING,
+        make: || Box::<BackupRestore>::default(),
     },
     Kind {
         name: "founding-race",

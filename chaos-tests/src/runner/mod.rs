@@ -163,11 +163,11 @@ fn queue_entries(needs: Needs) -> usize {
     }
 }
 
-/// Settings that differ from the defaults: a low bound of queues; longer Raft times for a wide network; and for
+/// Settings that differ from the defaults: a low bound of queues; frequent comparisons of replicas; longer Raft times for a wide network; and for
 /// `needs.short` logs that are purged after 20 s, and tables that are rewritten every 10 s.
 fn settings(needs: Needs) -> String {
     let mut toml = format!(
-        "[queue]\nentries_max = {}\nsender_ids_max = {SENDER_IDS}\n[raft]\n",
+        "[queue]\nentries_max = {}\nsender_ids_max = {SENDER_IDS}\n[raft]\ncompare_ms = 20000\n",
         queue_entries(needs)
     );
     if needs.wide {

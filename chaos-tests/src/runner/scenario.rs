@@ -255,8 +255,10 @@ mod tests {
         assert_eq!(laptop, Some((35, 0)));
         assert!(named("no-such-thing").is_none());
         // The scenarios of every test run, see `cargo xtask test`.
-        let daily = named("smoke+wide+kill-half+kill-minority+pair+triple+growth")
-            .map(|daily| daily.faults);
+        let daily = named(
+            "smoke+wide+kill-half+kill-minority+pair+triple+backup-restore+mixed-versions+growth",
+        )
+        .map(|daily| daily.faults);
         let daily = daily.unwrap_or_default();
         for kind in KINDS {
             assert!(

@@ -2,6 +2,7 @@
 //!
 //! Run by `cargo xtask test --full`. The binary under test comes from `ROOST_BIN`.
 
+mod backup;
 mod kills;
 mod memory;
 mod openapi;

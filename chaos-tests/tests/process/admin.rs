@@ -1,6 +1,9 @@
-//! Error codes of administrative calls.
+//! Administrative calls: their error codes, their token, and their log.
+
+use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
+use roost_chaos_tests::cli::{self, Cli};
 use roost_chaos_tests::lab::{Lab, Setup, until};
 use roost_client::{Admin, AdminError, Code, Credentials, Refusal};
 
@@ -60,5 +63,67 @@ async fn each_refusal_has_its_code() -> Result<()> {
             "{refusal:?} instead of {code:?}"
         );
     }
+    lab.pass().await
+}
+
+/// Goal: a leaked token ends on all nodes, also on one that was away, and its thief does not learn the new one. The log shows what was done
+/// with it, and that it was tried again.
+#[tokio::test]
+async fn the_admin_token_is_changed_on_all_nodes() -> Result<()> {
+    let mut lab = Lab::start(Setup::nodes(3).shards(2)).await?;
+    let leaked = lab.cluster.admin_token()?;
+    let roost =
+        Cli::new(&lab.cluster, lab.directory())?.admin_through(lab.cluster.node(1).admin_url());
+    roost
+        .run(&["account", "add", ANN, "--device", "phone"])
+        .await?
+        .expect(cli::OK)?;
+    lab.kill(3).await?;
+    let changed = roost
+        .run(&["admin-token", "change"])
+        .await?
+        .expect(cli::OK)?;
+    lab.restart(3).await?;
+    for node in lab.cluster.nodes() {
+        let token = until(LIMIT, "a new token", async || {
+            let token = fs::read_to_string(node.admin_token_file())?;
+            Ok(Some(token.trim().to_owned()).filter(|token| *token != leaked))
+        });
+        let token = token.await?;
+        ensure!(!changed.stdout.contains(&token));
+        Admin::new(vec![node.admin_url()], &token)?.status().await?;
+        let thief = Admin::new(vec![node.admin_url()], &leaked)?;
+        ensure!(refused(thief.status().await)?.code == Code::Unauthenticated);
+    }
+
+    let listed = roost
+        .run(&["account", "list", "--log-names"])
+        .await?
+        .expect(cli::OK)?
+        .stdout;
+    let log = fs::read_to_string(lab.cluster.node(1).data_dir().join("admin.log"))?;
+    let lines = log.lines().map(serde_json::from_str);
+    let lines: Vec<serde_json::Value> = lines.collect::<Result<_, _>>()?;
+    let mut commands: Vec<_> = lines
+        .iter()
+        .filter_map(|line| line["command"].as_str())
+        .collect();
+    // A call is repeated while shards elect leaders.
+    commands.dedup();
+    ensure!(
+        commands
+            == [
+                "add-device",
+                "change-admin-token",
+                "refused",
+                "list-accounts"
+            ],
+        "{log}"
+    );
+    let name = lines[0]["account"].as_str().context("no account")?;
+    ensure!(
+        listed.contains(&format!("{ANN} {name} ")),
+        "{name} in {listed}"
+    );
     lab.pass().await
 }

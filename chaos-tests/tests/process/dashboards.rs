@@ -7,6 +7,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use roost_chaos_tests::backups::Backups;
 use roost_chaos_tests::lab::{Lab, Setup, until, within};
 use roost_chaos_tests::witness::Witness;
 use roost_client::{SendOptions, Status};
@@ -146,6 +147,11 @@ async fn every_query_finds_data() -> Result<()> {
     let lab = Lab::start(Setup::nodes(3).toml("canary_interval_ms = 500").tls()).await?;
     let prometheus = Prometheus::start(&lab).await?;
     load(&lab).await?;
+    Backups::of(&lab)
+        .await?
+        .run(&["backup"], &[])
+        .await?
+        .expect(0)?;
     let mut queries = vec![];
     for (name, dashboard) in dashboards()? {
         for panel in panels(&dashboard) {

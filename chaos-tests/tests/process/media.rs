@@ -27,7 +27,7 @@ use crate::examples::Python;
 use crate::{ANN, BOB, CAROL, LIMIT};
 
 /// Bytes that do not repeat within a block.
-fn content(bytes: usize) -> Vec<u8> {
+pub(crate) fn content(bytes: usize) -> Vec<u8> {
     (0..bytes as u64)
         .map(|n| (n.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8)
         .collect()
@@ -399,7 +399,7 @@ async fn xmpp_clients_exchange_files() -> Result<()> {
 }
 
 /// An S3 server on this machine, with a bucket.
-struct Bucket {
+pub(crate) struct Bucket {
     server: Child,
     address: String,
 }
@@ -407,7 +407,7 @@ struct Bucket {
 impl Bucket {
     const NAME: &str = "pictures";
 
-    async fn start() -> Result<Self> {
+    pub(crate) async fn start() -> Result<Self> {
         let python = Python::prepare().await?;
         let port = (roost_local::free_base_port(1)? + 1).to_string();
         let server = python
@@ -431,8 +431,37 @@ impl Bucket {
         Ok(bucket)
     }
 
+    /// The environment variables with which a program finds the server.
+    pub(crate) fn env(&self) -> Vec<(String, String)> {
+        let variables = [
+            ("AWS_ENDPOINT_URL", &*format!("http://{}", self.address)),
+            ("AWS_ALLOW_HTTP", "true"),
+            ("AWS_REGION", "us-east-1"),
+            ("AWS_ACCESS_KEY_ID", "test"),
+            ("AWS_SECRET_ACCESS_KEY", "test"),
+        ];
+        variables
+            .map(|(name, value)| (name.to_owned(), value.to_owned()))
+            .to_vec()
+    }
+
+    /// Gives these variables to all nodes.
+    pub(crate) fn open_to(&self, lab: &mut Lab) {
+        for k in 1..=lab.cluster.nodes().len() as u16 {
+            let variables = self
+                .env()
+                .into_iter()
+                .map(|(name, value)| (name.into(), value.into()));
+            lab.cluster
+                .node_mut(k)
+                .overrides_mut()
+                .env
+                .extend(variables);
+        }
+    }
+
     /// The number of files in the bucket.
-    async fn files(&self) -> Result<usize> {
+    pub(crate) async fn files(&self) -> Result<usize> {
         let list = format!("GET /{}?list-type=2&prefix=roost/ HTTP/1.1", Self::NAME);
         let (status, _, listed) = ask(&self.address, None, &list, b"").await?;
         ensure!(
@@ -460,19 +489,7 @@ async fn a_bucket_takes_the_files() -> Result<()> {
     // Files move every second, and leave the disks after ten.
     let settings = "[storage]\nreclaim_ms = 60000\n[media]\nbucket = 's3://pictures/roost'";
     let mut lab = Lab::prepare(Setup::nodes(3).toml(settings), |config| config)?;
-    let url = format!("http://{}", bucket.address);
-    for k in 1..=3 {
-        let env = &mut lab.cluster.node_mut(k).overrides_mut().env;
-        for (name, value) in [
-            ("AWS_ENDPOINT_URL", &*url),
-            ("AWS_ALLOW_HTTP", "true"),
-            ("AWS_REGION", "us-east-1"),
-            ("AWS_ACCESS_KEY_ID", "test"),
-            ("AWS_SECRET_ACCESS_KEY", "test"),
-        ] {
-            env.insert(name.into(), value.into());
-        }
-    }
+    bucket.open_to(&mut lab);
     lab.cluster.start_all()?;
     lab.cluster.wait_ready().await?;
     let (ann, bob) = (

@@ -173,6 +173,12 @@ impl Session {
             .expect("the client is there");
     }
 
+    /// Sends what a frame of a later version is to this client: one without a known content.
+    pub(super) async fn say_unknown(&self) {
+        let sent = self.outbound.send(Ok(ServerFrame { frame: None })).await;
+        sent.expect("the client is there");
+    }
+
     pub(super) async fn goodbye(self, code: v1::Code, servers: &[String]) {
         self.say(server_frame::Frame::Goodbye(v1::Goodbye {
             error: Some(error(code)),

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use roost_proto::v1::{Code, Epoch, client_frame};
+use futures::StreamExt as _;
+use roost_proto::v1::{self, Code, Epoch, client_frame, server_frame};
 use tokio::net::TcpListener;
 
 use super::server::{Server, options, soon};
 use crate::clock::tests::sleep;
-use crate::{AttachOptions, Client, Error, Options, SendOptions, Trouble};
+use crate::{AttachOptions, Client, Error, Incoming, Options, SendOptions, Trouble};
 
 #[tokio::test]
 async fn the_end_for_good_has_a_reason() {
@@ -217,4 +218,45 @@ async fn each_session_shows_that_its_client_is_there_and_whose_it_is() {
         let first = session.hear_any().await;
         assert!(matches!(first, client_frame::Frame::Ping(_)), "{first:?}");
     }
+}
+
+/// Goal: a client goes on with a newer server. It ignores an unknown frame, hands over a message of an unknown kind, and goes by the flag
+/// of an unknown error code.
+#[tokio::test]
+async fn what_a_newer_server_adds_ends_no_session() {
+    const UNKNOWN: i32 = 1_000;
+    let mut server = Server::start().await;
+    let client =
+        Client::connect(server.options().attach(AttachOptions::default())).expect("sound options");
+    let mut session = server.welcome().await;
+    session.say_unknown().await;
+    let envelope = Some(v1::Envelope {
+        from: "bob".to_owned(),
+        kind: UNKNOWN,
+        ..v1::Envelope::default()
+    });
+    let entries = v1::Entries {
+        incarnation: 1,
+        entries: vec![v1::Entry { seq: 1, envelope }],
+        ..v1::Entries::default()
+    };
+    session.say(server_frame::Frame::Entries(entries)).await;
+    let incoming = soon(client.entries().next()).await;
+    assert!(
+        matches!(&incoming, Some(Incoming::Delivery(it)) if it.envelope.kind == UNKNOWN),
+        "{incoming:?}"
+    );
+
+    let answer = soon(client.send("bob", "x", SendOptions::default())).await;
+    for retryable in [true, false] {
+        let send = session.hear_send().await;
+        let error = v1::Error {
+            code: UNKNOWN,
+            retryable,
+            ..v1::Error::default()
+        };
+        session.refuse(&send, error).await;
+    }
+    let answer = soon(answer.expect("a handle")).await.expect("an answer");
+    assert!(answer.error.is_some_and(|error| !error.retryable));
 }

@@ -89,7 +89,10 @@ impl Accounts {
         if origin.is_limited {
             let wait = self
                 .router
-                .spend(shard, of_network(&self.sms, origin))
+                .spend(
+                    shard,
+                    of_network(&self.router.context.settings().sms, origin),
+                )
                 .await?;
             if !wait.is_zero() {
                 let why = "too many calls from this network address";

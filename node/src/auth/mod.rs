@@ -128,7 +128,7 @@ pub fn device_is_welcome(key: &[u8], stored_hash: Option<&[u8]>) -> bool {
     same && stored.is_some() && key.len() == SECRET_BYTES
 }
 
-/// The secret that authenticates an administrator. It is drawn when the cluster is created.
+/// The secret that authenticates an administrator. It is drawn when the cluster is created, and when it is changed.
 #[derive(Clone)]
 pub struct AdminToken([u8; SECRET_BYTES]);
 
@@ -174,6 +174,18 @@ impl AdminToken {
             .map_err(&failed)?;
         writeln!(file, "{}", self.reveal()).map_err(&failed)?;
         file.sync_all().map_err(&failed)
+    }
+
+    /// Replaces the token in a file, completely or not at all.
+    ///
+    /// # Errors
+    /// [`Error::File`].
+    pub fn replace(&self, path: &Path) -> Result<(), Error> {
+        let draft = path.with_extension("draft");
+        // A crash may have left one. If it stays, writing fails.
+        let _ = fs::remove_file(&draft);
+        self.write_new(&draft)?;
+        fs::rename(&draft, path).map_err(file_error("replace", path))
     }
 
     /// Reads the token from its file.
@@ -225,6 +237,18 @@ impl ClusterSecret {
             secret: secret.to_vec(),
             user_keys: [[word(0), word(1)], [word(2), word(3)]],
         }
+    }
+
+    /// The secret itself, for its file.
+    #[must_use]
+    pub fn reveal(&self) -> &[u8] {
+        &self.secret
+    }
+
+    /// Tells clusters apart, and nothing about their secrets.
+    #[must_use]
+    pub fn fingerprint(&self) -> u64 {
+        self.number("fingerprint", &[])
     }
 
     /// The PIN of a request for one: 5 digits. It depends on the number and the time, so that the secret of a request gives

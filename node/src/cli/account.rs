@@ -37,6 +37,9 @@ enum Action {
     },
     /// Show all accounts, their devices and the size of their queues.
     List {
+        /// Also show what stands for each account in admin.log.
+        #[arg(long)]
+        log_names: bool,
         #[command(flatten)]
         admin: AdminArgs,
     },
@@ -80,7 +83,7 @@ pub(super) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
             print,
             admin,
         } => add(user.as_str(), &device, print, &admin, server).await,
-        Action::List { admin } => list(&admin, server).await,
+        Action::List { log_names, admin } => list(log_names, &admin, server).await,
         Action::Remove {
             user,
             device,
@@ -123,7 +126,7 @@ async fn add(
     Ok(Exit::Done)
 }
 
-async fn list(admin: &AdminArgs, server: &ServerArgs) -> Result<Exit, Failure> {
+async fn list(log_names: bool, admin: &AdminArgs, server: &ServerArgs) -> Result<Exit, Failure> {
     let mut written = Ok(());
     let mut out = std::io::BufWriter::new(std::io::stdout());
     let admin = admin.admin(server)?;
@@ -137,9 +140,14 @@ async fn list(admin: &AdminArgs, server: &ServerArgs) -> Result<Exit, Failure> {
                 .iter()
                 .map(|device| format!("{} ({})", printable(&device.name), device.device))
                 .collect();
+            let log_name = if log_names {
+                format!(" {}", account.log_name)
+            } else {
+                String::new()
+            };
             written = writeln!(
                 out,
-                "{}  devices: {}  waiting: {} messages, {} bytes",
+                "{}{log_name}  devices: {}  waiting: {} messages, {} bytes",
                 printable(&account.user),
                 if devices.is_empty() {
                     "none".to_owned()

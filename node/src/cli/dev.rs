@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::exit::{Exit, Failure};
 use super::signals::Stop;
 use crate::config::{Token, Web};
-use crate::node::ADMIN_SERVERS_FILE;
+use crate::node::{ADMIN_SERVERS_FILE, SECRET_FILE};
 use crate::tls::development::SelfSigned;
 
 const DEFAULT_NODES: u16 = 3;
@@ -116,6 +116,8 @@ pub(super) async fn run(args: Args) -> Result<Exit, Failure> {
     if let Some(ready) = ready {
         ready?;
         write_token(&dir.join(TOKEN), &cluster.admin_token()?)?;
+        let secret = fs::read(cluster.node(1).data_dir().join(SECRET_FILE))?;
+        write_new(&dir.join(SECRET_FILE), &secret, 0o600)?;
         let admin_servers = cluster.admin_urls().join("\n");
         write_new(
             &dir.join(ADMIN_SERVERS_FILE),
@@ -123,7 +125,13 @@ pub(super) async fn run(args: Args) -> Result<Exit, Failure> {
             0o644,
         )?;
         introduce(&args, &record, &cluster).map_err(file_error(Path::new("standard output")))?;
+        let tokens: Vec<PathBuf> = cluster
+            .nodes()
+            .iter()
+            .map(|node| node.admin_token_file())
+            .collect();
         tokio::select! {
+            copied = follow_token(&tokens, dir) => copied?,
             watched = watch(&args, &mut cluster, &mut stop) => watched?,
             () = show(texts) => {}
         }
@@ -391,6 +399,19 @@ fn settle_certificate(dir: &Path, use_tls: bool) -> Result<bool, Failure> {
         _ => {}
     }
     Ok(use_tls)
+}
+
+/// Copies the admin token again when a node has written a new one.
+async fn follow_token(of_nodes: &[PathBuf], dir: &Path) -> Result<(), Failure> {
+    let own = dir.join(TOKEN);
+    let written = |file: &&PathBuf| file.metadata().and_then(|file| file.modified()).ok();
+    loop {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        let newer = of_nodes.iter().find(|file| written(file) > written(&&own));
+        if let Some(token) = newer.and_then(|file| fs::read_to_string(file).ok()) {
+            write_token(&own, token.trim())?;
+        }
+    }
 }
 
 fn write_token(path: &Path, token: &str) -> Result<(), Failure> {

@@ -276,3 +276,9 @@ pub(super) fn printable(text: &str) -> String {
         })
         .collect()
 }
+
+/// A time in milliseconds since the Unix epoch, for people.
+pub(super) fn time(time_ms: u64) -> String {
+    let time = std::time::UNIX_EPOCH + std::time::Duration::from_millis(time_ms);
+    humantime::format_rfc3339_seconds(time).to_string()
+}

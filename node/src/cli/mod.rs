@@ -4,6 +4,7 @@
 //! Results go to standard output, everything else to standard error. An error is one line that says what to do.
 
 mod account;
+mod backup;
 mod block;
 mod chat;
 mod completions;
@@ -29,6 +30,7 @@ mod status;
 mod token;
 mod top;
 mod unregister;
+mod upgrade;
 mod version;
 
 use std::ffi::OsString;
@@ -96,7 +98,16 @@ enum Command {
     Status(status::Args),
     /// Watch the running cluster; needs the admin token.
     Top(top::Args),
-    /// Print a new token for `cluster.tokens`, the secret that the nodes of a cluster share.
+    /// Show where an upgrade stands, or finish it; needs the admin token.
+    Upgrade(upgrade::Args),
+    /// Write an encrypted copy of the running cluster to a directory or an S3 bucket, which needs the admin token; or list and verify such
+    /// copies.
+    Backup(backup::Args),
+    /// Write an empty data directory from a backup, as the first node of a new cluster.
+    Restore(backup::RestoreArgs),
+    /// Change the admin token.
+    AdminToken(token::AdminTokenArgs),
+    /// Print a new secret: for `cluster.tokens`, which the nodes of a cluster share, or as the key of backups.
     Token,
     /// Print a script that completes `roost` commands in a shell.
     Completions(completions::Args),
@@ -107,6 +118,7 @@ impl Command {
     fn is_administrative(&self) -> bool {
         match self {
             Self::Account(_) | Self::Shard(_) | Self::Status(_) | Self::Top(_) => true,
+            Self::Upgrade(_) | Self::Backup(_) | Self::AdminToken(_) => true,
             Self::Node(args) => args.action.is_some(),
             _ => false,
         }
@@ -175,6 +187,10 @@ fn run(cli: Cli) -> Result<Exit, Failure> {
             Command::Shard(args) => shard::run(args, &server).await,
             Command::Status(args) => status::run(args, &server).await,
             Command::Top(args) => top::run(args, &server).await,
+            Command::Upgrade(args) => upgrade::run(args, &server).await,
+            Command::Backup(args) => backup::run(args, &server).await,
+            Command::Restore(args) => backup::restore(args).await,
+            Command::AdminToken(args) => token::change(args, &server).await,
             Command::Token => token::run(),
             Command::Completions(_) => Ok(Exit::Done),
         }

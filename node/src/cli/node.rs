@@ -3,6 +3,7 @@
 use std::env;
 use std::io::{self, ErrorKind, Write as _};
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use super::exit::{Exit, Failure};
 use crate::config::{self, Config};
@@ -13,7 +14,8 @@ use crate::node::{self, Ended};
     args_conflicts_with_subcommands = true,
     after_help = "\
 Settings come from the defaults, the file, variables like ROOST_RAFT__ELECTION_MS=500, and --set; later ones win. An
-unknown setting is an error in each of these places. SIGTERM and Ctrl-C drain the node and stop it."
+unknown setting is an error in each of these places. SIGTERM and Ctrl-C drain the node and stop it. SIGHUP reads the
+file again, for limits, rates and log.filter."
 )]
 pub(super) struct Args {
     #[command(subcommand)]
@@ -37,13 +39,13 @@ pub(super) struct Settings {
 }
 
 impl Settings {
-    pub(super) fn load(self) -> Result<Config, Failure> {
+    pub(super) fn load(&self) -> Result<Config, config::Error> {
         // Invalid UTF-8 in a variable is replaced, not skipped, so that the config check finds and refuses it.
         let environment = env::vars_os().map(|(name, value)| {
             let text = |os: std::ffi::OsString| os.to_string_lossy().into_owned();
             (text(name), text(value))
         });
-        Ok(Config::load(self.config.as_deref(), environment, self.set)?)
+        Config::load(self.config.as_deref(), environment, self.set.clone())
     }
 }
 
@@ -53,7 +55,7 @@ pub(super) async fn run(args: Args) -> Result<Exit, Failure> {
         write!(std::io::stdout(), "{}", config.dump())?;
         return Ok(Exit::Done);
     }
-    match node::run(config).await {
+    match node::run(config, Arc::new(move || args.settings.load())).await {
         Ok(Ended::Stopped) => Ok(Exit::Done),
         Ok(Ended::Failed) => Err(Failure::internal(
             "the node had to stop; its log says why, and what to check before it starts again",
@@ -62,13 +64,14 @@ pub(super) async fn run(args: Args) -> Result<Exit, Failure> {
     }
 }
 
-/// An address on which the node cannot listen is an error of the config.
+/// An address on which the node cannot listen is an error of the config, and so are settings that its cluster does not have.
 fn exit(error: &anyhow::Error) -> Exit {
     let refused = [ErrorKind::AddrInUse, ErrorKind::AddrNotAvailable];
     let kinds = error.chain().filter_map(|cause| cause.downcast_ref());
     if kinds
         .map(io::Error::kind)
         .any(|kind| refused.contains(&kind))
+        || error.is::<config::Error>()
     {
         Exit::Usage
     } else {

@@ -9,7 +9,7 @@ use phonenumber::Mode;
 use roost_client::{Accounts, Admin, Credentials, Options, OwnAccount, Trust};
 
 use super::exit::{Exit, Failure};
-use crate::node::ADMIN_SERVERS_FILE;
+use crate::node::{ADMIN_SERVERS_FILE, SECRET_FILE};
 use crate::types::{UserId, check_device_name};
 
 /// Where `roost dev` serves clients.
@@ -141,6 +141,11 @@ pub(super) struct AdminArgs {
 }
 
 impl AdminArgs {
+    /// The file with the cluster's secret.
+    pub(super) fn secret_file(&self) -> PathBuf {
+        self.admin_token.with_file_name(SECRET_FILE)
+    }
+
     /// A client for `--server`, for `ROOST_ADMIN_SERVER`, or for the servers that are listed beside the token.
     pub(super) fn admin(&self, server: &ServerArgs) -> Result<Admin, Failure> {
         let file = &self.admin_token;

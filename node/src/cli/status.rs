@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use roost_proto::admin::{Node, StatusResponse};
 use serde_json::{Value, json};
 
 use super::exit::{Exit, Failure};
+use super::format::time;
 use super::server::{AdminArgs, ServerArgs};
 
 /// Shard time that is ahead by less than this is not shown: clocks differ by as much.
@@ -19,8 +20,9 @@ pub(super) struct Args {
     pub(super) admin: AdminArgs,
     /// One JSON object: cluster_id, epoch, nodes[] (id, name, address, ready, version), shards[] (id, leader, term,
     /// time_ahead_ms, replicas[] with node, role, lag_entries and, while it takes a snapshot, snapshot_bytes), queues
-    /// (entries, bytes, oldest_ms), moves[] of replicas (shard, node, reason), moves_paused, and recoveries[] of shards that had
-    /// lost their majority (shard, node, at_ms). The shard with id 4294967295 holds what the cluster knows of itself.
+    /// (entries, bytes, oldest_ms), moves[] of replicas (shard, node, reason), moves_paused, recoveries[] of shards that had
+    /// lost their majority (shard, node, at_ms), active_level, and backup_ms (the time of the last backup, or 0). The shard with id
+    /// 4294967295 holds what the cluster knows of itself.
     #[arg(long)]
     json: bool,
 }
@@ -104,6 +106,8 @@ pub(super) fn to_json(status: &StatusResponse) -> Value {
         "moves": moves,
         "moves_paused": status.moves_paused,
         "recoveries": recoveries,
+        "active_level": status.active_level,
+        "backup_ms": status.backup_ms,
     })
 }
 
@@ -148,9 +152,19 @@ pub(super) fn to_text(status: &StatusResponse) -> String {
     }
     for known in &status.recoveries {
         let (shard, node) = (crate::types::ShardId(known.shard), &known.node);
-        let at = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(known.at_ms));
+        let at = time(known.at_ms);
         text +=
             &format!("shard {shard} had lost its majority and was recovered from {node} at {at}\n");
+    }
+    if let Some(last) = status.restorations.last() {
+        let (at, of) = (time(last.restored_ms), time(last.backup_ms));
+        text += &format!(
+            "restoration {} at {at}, from the backup of {of}\n",
+            last.number
+        );
+    }
+    if status.backup_ms > 0 {
+        text += &format!("last backup {}\n", time(status.backup_ms));
     }
     let queues = status.queues.unwrap_or_default();
     text += &format!(

@@ -463,6 +463,9 @@ fn the_status_as_json() {
             node: "node-1".to_owned(),
             at_ms: 1_000,
         }],
+        active_level: 1,
+        backup_ms: 2_000,
+        ..admin::StatusResponse::default()
     };
     let expected = json!({
         "cluster_id": "c",
@@ -478,6 +481,8 @@ fn the_status_as_json() {
         "queues": { "entries": 0, "bytes": 0, "oldest_ms": 0 },
         "moves": [{ "shard": 0, "node": "n1", "reason": "its node leaves" }],
         "moves_paused": true,
+        "active_level": 1,
+        "backup_ms": 2_000,
         "recoveries": [{ "shard": u32::MAX, "node": "node-1", "at_ms": 1_000 }],
     });
     assert_eq!(super::status::to_json(&status), expected);

@@ -3,13 +3,12 @@
 use std::sync::LazyLock;
 
 use crate::storage::value;
-use crate::versions::{CLIENT_WIRE, FEATURE_LEVEL, PEER_WIRE};
+use crate::versions::{CLIENT_WIRE, PEER_WIRE, PROGRAM, feature_level};
 
 static TEXT: LazyLock<String> = LazyLock::new(|| {
     format!(
-        "{} (commit {})\nfeature level {FEATURE_LEVEL}\nwire format {CLIENT_WIRE}\npeer wire format {PEER_WIRE}\nstorage format {}",
-        env!("CARGO_PKG_VERSION"),
-        env!("ROOST_COMMIT"),
+        "{PROGRAM}\nfeature level {}\nwire format {CLIENT_WIRE}\npeer wire format {PEER_WIRE}\nstorage format {}",
+        feature_level(),
         value::VERSION,
     )
 });

@@ -58,7 +58,10 @@ pub fn plan(
     let placement = place(&healthy, shards, replication_factor);
     let replicas = placement.iter().flat_map(|shard| &shard.replicas);
     let last_replica = replicas.map(|replica| replica.replica).max();
+    let levels = nodes.iter().map(|node| node.feature_level);
     Ok(Plan {
+        active_level: levels.min().unwrap_or_default(),
+        restorations: Vec::new(),
         cluster_id,
         shards,
         replication_factor,
@@ -91,6 +94,11 @@ pub fn founded(plan: &Plan) -> ClusterState {
         retired: Vec::new(),
         moves_paused: false,
         recoveries: Vec::new(),
+        active_level: plan.active_level,
+        upgraded_ms: 0,
+        backup_ms: plan.restorations.last().map_or(0, |last| last.backup_ms),
+        restorations: plan.restorations.clone(),
+        admin_token: String::new(),
     }
 }
 

@@ -6,7 +6,7 @@ use std::path::Path;
 use reqwest::Url;
 use tracing_subscriber::EnvFilter;
 
-use super::{Config, Error, SmsProvider};
+use super::{Cluster, Config, Error, SmsProvider};
 
 impl Config {
     /// Refuses a config that no node can run with.
@@ -95,7 +95,7 @@ impl Config {
     fn check_cluster(&self) -> Result<(), Error> {
         let cluster = &self.cluster;
         require(
-            cluster.shards.is_power_of_two(),
+            cluster.shards == 0 || cluster.shards.is_power_of_two(),
             "cluster.shards",
             "must be a power of two, because a user's shard is the top bits of a hash",
         )?;
@@ -224,6 +224,35 @@ impl Config {
             key,
             "is beyond loopback without encryption, so that others could read secrets: use https://, or set insecure = true",
         )
+    }
+}
+
+impl Cluster {
+    /// Refuses settings that differ from those with which the cluster was created.
+    ///
+    /// # Errors
+    /// [`Error::Fixed`].
+    pub fn check_fixed(&self, shards: u32, replication_factor: u32) -> Result<(), Error> {
+        for (key, value, fixed) in [
+            ("cluster.shards", self.shards, shards),
+            (
+                "cluster.replication_factor",
+                self.replication_factor,
+                replication_factor,
+            ),
+        ] {
+            if value != 0 && value != fixed {
+                return Err(Error::Fixed { key, value, fixed });
+            }
+        }
+        Ok(())
+    }
+
+    /// The shards and the replication factor of a cluster that is founded with these settings.
+    #[must_use]
+    pub fn founding(&self) -> (u32, u32) {
+        let or = |set, default| if set == 0 { default } else { set };
+        (or(self.shards, 16), or(self.replication_factor, 3))
     }
 }
 

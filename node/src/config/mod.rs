@@ -8,6 +8,7 @@
 mod check;
 mod derived;
 mod memory;
+mod reload;
 mod settings;
 
 use std::fs;
@@ -18,6 +19,7 @@ use std::path::{Path, PathBuf};
 use toml::{Table, Value};
 
 pub use check::is_loopback;
+pub use reload::{RELOADED, Reloaded};
 #[cfg(test)]
 pub(crate) use settings::Documentation;
 pub use settings::{
@@ -87,6 +89,21 @@ pub enum Error {
         min: String,
         /// The largest allowed value.
         max: String,
+    },
+    /// The settings that a running node has read again name another data directory.
+    #[error("config: data_dir differs from that of the running node; is the file complete?")]
+    OtherNode,
+    /// A setting differs from what was fixed when the cluster was created.
+    #[error(
+        "config: {key} is {value}, but the cluster was created with {fixed}, and that cannot be changed"
+    )]
+    Fixed {
+        /// The setting.
+        key: &'static str,
+        /// The value that was given.
+        value: u32,
+        /// The cluster's value.
+        fixed: u32,
     },
     /// A setting does not fit the others.
     #[error("config: {key} {problem}")]

@@ -211,8 +211,8 @@ section! {
 }
 
 section! {
-    /// Settings of the whole cluster. `shards` and `replication_factor` are the same on every founding node, and are fixed when the
-    /// cluster is created.
+    /// Settings of the whole cluster. `shards` and `replication_factor` are fixed when the cluster is created. A node with other
+    /// values does not start.
     Cluster {
         /// Peer addresses (`host:port`) of the founding nodes, the same on every node. A node whose own address is not among
         /// them joins their cluster. Empty: a cluster founded by this node alone.
@@ -220,10 +220,12 @@ section! {
         /// Secrets that nodes know each other by; `roost token` prints one. The first is used, all are accepted, so a
         /// token is changed by rolling restarts. Only a node that founds a cluster of itself alone on loopback needs none.
         tokens: Vec<Token> = Vec::new();
-        /// Number of user shards, a power of two.
-        shards: u32 = 16, within 1..=65_536;
-        /// Replicas of each shard, each on its own node. While there are fewer nodes, each node has one.
-        replication_factor: u32 = 3, within 1..=7;
+        /// Number of user shards, a power of two. It stays for ever: see [how to choose it](OPERATIONS.md#found-a-cluster).
+        /// 0: as the cluster has them, and 16 for a new one.
+        shards: u32 = 0, within 0..=65_536;
+        /// Replicas of each shard, each on its own node. While there are fewer nodes, each node has one. 0: as the cluster has them,
+        /// and 3 for a new one.
+        replication_factor: u32 = 0, within 0..=7;
         /// What fails together with this node, such as a rack or a data centre. No two replicas of a shard are in one zone
         /// while there are as many zones as replicas. `a/1` is the host 1 in the data centre `a`: replicas are in different data
         /// centres, if there are enough, and then on different hosts. Empty: the node is a zone of its own.
@@ -243,10 +245,12 @@ section! {
         election_ms: u64 = 200, within 30..=10_000;
         /// Bytes of log, all replicas of the node together. Beyond it, the longest logs are purged first.
         log_bytes_max: u64 = 512 * MIB, within MIB..=1024 * GIB;
-        /// Rate limit for sent snapshots, all replicas of the node together, so that snapshots do not delay messages. A
+        /// Rate limit for sent snapshots and backups, all replicas of the node together, so that they do not delay messages. A
         /// snapshot that is not sent in a sixth of `storage.reclaim_ms` is started again with a rate of its own, which
         /// doubles each time.
         snapshot_bytes_per_second: u64 = 32 * MIB, within MIB..=64 * GIB;
+        /// Time in which the replicas of all shards compare their states once, one shard after the other. 0 turns this off.
+        compare_ms: u64 = HOUR, within 0..=30 * DAY;
     }
 }
 

@@ -182,10 +182,6 @@ fn bounds_are_checked() {
             "cluster.shards = 131072 is out of range",
         ),
         (
-            "[cluster]\nshards = 0",
-            "cluster.shards = 0 is out of range",
-        ),
-        (
             "[cluster]\nreplication_factor = 9",
             "cluster.replication_factor = 9 is out of range",
         ),

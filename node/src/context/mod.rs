@@ -19,10 +19,10 @@ use crate::config::Config;
 use crate::faults::SYNC_STUCK;
 use crate::metrics::Exposition;
 use crate::peer::StoreAges;
-use crate::sabotage;
 use crate::storage::keys::Key;
 use crate::storage::{Batch, Store, syncer::Syncer};
 use crate::types::NodeId;
+use crate::{sabotage, versions};
 
 pub use health::Health;
 pub use newcomers::Newcomers;
@@ -52,8 +52,10 @@ pub struct NodeContext {
     pub me: NodeId,
     /// This node's record for the meta shard: its name, its addresses, the versions that it understands.
     pub record: NodeRecord,
-    /// The settings.
+    /// The settings with which the node has started.
     pub config: Config,
+    /// The settings now. Only those in [`RELOADED`](crate::config::RELOADED) differ from `config`.
+    pub reloaded: watch::Sender<Arc<Config>>,
     /// [`REQUEST_TIMEOUT`], except in the simulation, which has a shorter one.
     pub request_timeout: Duration,
     /// The node's store.
@@ -74,7 +76,7 @@ pub struct NodeContext {
     pub metrics: Option<Exposition>,
     /// Where shards live, by the newest state of the cluster that this node knows. Empty until the node has joined.
     pub placements: watch::Sender<Arc<Placement>>,
-    /// Cancelled when the store has failed and the process has to end.
+    /// Cancelled when the process has to end at once: its store has failed, or its data must not be served.
     pub store_failed: CancellationToken,
     /// Cancelled when all tasks of the node have to end.
     pub shutdown: CancellationToken,
@@ -87,9 +89,46 @@ impl NodeContext {
         Arc::clone(&self.placements.borrow())
     }
 
+    /// The settings now.
+    #[must_use]
+    pub fn settings(&self) -> Arc<Config> {
+        Arc::clone(&self.reloaded.borrow())
+    }
+
+    /// Calls `apply` with the settings now, and whenever they have changed.
+    pub fn follow_settings(&self, apply: impl Fn(&Config) + Send + 'static) {
+        let mut reloaded = self.reloaded.subscribe();
+        self.spawn(async move {
+            loop {
+                let config = Arc::clone(&reloaded.borrow_and_update());
+                apply(&config);
+                if reloaded.changed().await.is_err() {
+                    return;
+                }
+            }
+        });
+    }
+
+    /// Checks that this program can run in a cluster with this active feature level.
+    ///
+    /// # Errors
+    /// The reason, for the operator.
+    pub fn check_level(&self, active: u32) -> Result<(), String> {
+        let (min, max) = (self.record.feature_level_min, self.record.feature_level);
+        versions::check_active(active, min, max)
+    }
+
     /// Takes over a state of the cluster if it is newer than the known one, and stores it for the next start. Returns the
-    /// placement in this state; `None` if it is invalid.
+    /// placement in this state; `None` if it is invalid, or too new for this program. In that case the node ends.
     pub fn learn(&self, cluster: &ClusterState) -> Option<Arc<Placement>> {
+        // Such a state is not stored, because this program has dropped the fields that it does not know.
+        if cluster.active_level > self.record.feature_level
+            && let Err(reason) = self.check_level(cluster.active_level)
+        {
+            tracing::error!(reason, "the node ends");
+            self.store_failed.cancel();
+            return None;
+        }
         let told = Placement::from_state(cluster);
         let told =
             told.inspect_err(|error| tracing::error!(%error, "the cluster's placement is invalid"));

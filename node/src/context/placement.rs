@@ -4,8 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use roost_proto::storage::{ClusterState, Move, NodeRecord, Recovery, Standing};
+use roost_proto::v1::Restoration;
 
-use crate::auth::ClusterSecret;
+use crate::auth::{AdminToken, ClusterSecret};
 use crate::types::{Invalid, NodeId, ReplicaId, ShardId};
 
 /// The nodes of the cluster and the shards that they hold. The placement only says where to look first; the shard's own
@@ -22,12 +23,22 @@ pub struct Placement {
     pub copies: u32,
     /// SHA-256 of the admin token.
     pub admin_token_hash: Vec<u8>,
+    /// The admin token, once it was changed.
+    pub admin_token: Option<AdminToken>,
     /// Computes PINs and keyed hashes.
     pub secret: ClusterSecret,
     /// No new move of a replica may start.
     pub moves_paused: bool,
     /// The shards that continued with one replica after the loss of their majority.
     pub recoveries: Vec<Recovery>,
+    /// The feature level whose formats the cluster uses.
+    pub active_level: u32,
+    /// Since when all nodes understand a higher level, in the meta shard's time; 0 if one does not.
+    pub upgraded_ms: u64,
+    /// When the newest complete backup was made, milliseconds since the Unix epoch; 0 if there is none.
+    pub backup_ms: u64,
+    /// The newest restorations from a backup, the oldest first.
+    pub restorations: Vec<Restoration>,
     replicas: BTreeMap<ShardId, Vec<(ReplicaId, NodeId)>>,
     /// Shards whose replicas may have moved since this state was written.
     outdated: BTreeSet<ShardId>,
@@ -70,6 +81,11 @@ impl Placement {
             secret: ClusterSecret::new(&state.secret),
             moves_paused: state.moves_paused,
             recoveries: state.recoveries.clone(),
+            admin_token: AdminToken::parse(&state.admin_token).ok(),
+            active_level: state.active_level,
+            upgraded_ms: state.upgraded_ms,
+            backup_ms: state.backup_ms,
+            restorations: state.restorations.clone(),
             replicas,
             outdated: outdated.map(|shard| ShardId(shard.shard)).collect(),
             nodes,
@@ -89,6 +105,12 @@ impl Placement {
     #[must_use]
     pub fn nodes(&self) -> &BTreeMap<NodeId, NodeRecord> {
         &self.nodes
+    }
+
+    /// The newest feature level of each node that is not lost.
+    pub fn levels(&self) -> impl Iterator<Item = u32> + '_ {
+        let live = self.nodes.iter().filter(|(id, _)| !self.has_left(**id));
+        live.map(|(_, node)| node.feature_level)
     }
 
     /// What a node is used for. `None` if it does not belong to the cluster.

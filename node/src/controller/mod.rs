@@ -1,6 +1,6 @@
 //! Background work of a node for the cluster. The controller reads the clocks of the other nodes, keeps the placement
 //! up to date, and moves leaderships: back to their preferred nodes, and away from a node whose disk is full or whose
-//! clock is wrong. It also admits [new nodes](newcomers) and [plans moves of replicas](planning).
+//! clock is wrong. It also admits [new nodes](newcomers), [plans moves of replicas](planning), and raises the active feature level.
 
 pub mod losses;
 pub mod newcomers;
@@ -11,11 +11,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use roost_proto::peer::{ClockRequest, Request, request, response};
-use roost_proto::storage::{ClusterState, Found, Outcome, Plan, UpdateNode, command, outcome};
+use roost_proto::storage::{
+    ClusterState, Found, Outcome, Plan, RaiseLevel, UpdateNode, command, outcome,
+};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::context::NodeContext;
 use crate::faults::{CLOCK_OFFSET_MAX_MS, Recovery};
+use crate::meta::RAISE_AFTER_MS;
 use crate::metrics;
 use crate::peer::Lane;
 use crate::replica::Replica;
@@ -82,6 +85,35 @@ impl Controller {
             self.move_leaders().await;
             self.admit_newcomers().await;
             self.plan_moves().await;
+            self.raise_level().await;
+            self.measure_backup();
+        }
+    }
+
+    /// Lets a higher feature level become active a day after all nodes have announced it, if this node leads the meta shard.
+    async fn raise_level(&self) {
+        let meta = self.router.replicas.get(ShardId::META);
+        let Some(meta) = meta.filter(|meta| meta.serves()) else {
+            return;
+        };
+        let placement = self.router.placement();
+        let level = placement.levels().min().unwrap_or_default();
+        let is_due = match placement.upgraded_ms {
+            0 => true,
+            since_ms => meta.time().shard_ms >= since_ms + RAISE_AFTER_MS,
+        };
+        if level > placement.active_level && is_due {
+            let raise = command::Command::RaiseLevel(RaiseLevel { level, waits: true });
+            // Errors are ignored: the next round tries again.
+            let _ = newcomers::change(&self.router, raise, TICK).await;
+        }
+    }
+
+    fn measure_backup(&self) {
+        let backup_ms = self.router.placement().backup_ms;
+        if backup_ms > 0 {
+            let age_ms = (self.context.wall)().saturating_sub(backup_ms);
+            metrics::BACKUP_AGE.handle().set(age_ms as f64 / 1_000.0);
         }
     }
 
@@ -248,8 +280,7 @@ impl Controller {
         })
     }
 
-    /// Whether a shard has a voter on a node that this node does not know. Its feature level is then unknown, and a leader
-    /// here could propose nothing.
+    /// Whether a shard has a voter on a node that this node does not know. That node would be refused here.
     fn lacks_nodes(&self) -> bool {
         let placement = self.router.placement();
         let replicas = self.router.replicas.all();

@@ -154,7 +154,7 @@ fn invalid(why: &str) -> Refused {
 }
 
 async fn describe(State(gate): Files) -> impl IntoResponse {
-    let bytes_max = gate.context.config.media.file_bytes_max;
+    let bytes_max = gate.context.settings().media.file_bytes_max;
     let headers = [
         (RESUMABLE, VERSION.to_owned()),
         (HeaderName::from_static("tus-version"), VERSION.to_owned()),

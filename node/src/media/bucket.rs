@@ -33,9 +33,27 @@ pub struct Bucket {
     prefix: Path,
 }
 
+/// Opens a URL like `s3://bucket/path`, and returns the path, too. The region, the keys and a server other than Amazon's are in the
+/// environment variables that all programs for S3 read, such as `AWS_REGION`, `AWS_ACCESS_KEY_ID` and `AWS_ENDPOINT_URL`.
+///
+/// # Errors
+/// When the URL or a variable is invalid.
+pub fn open_s3(url: &str) -> anyhow::Result<(Arc<dyn ObjectStore>, Path)> {
+    tls::install_provider();
+    let of_s3 = |(name, value): (OsString, OsString)| {
+        let name = name.into_string().ok()?;
+        let value = value.into_string().ok()?;
+        name.starts_with("AWS_").then_some((name, value))
+    };
+    let (name, default) = REQUEST_WITHIN;
+    let options = std::iter::once((name.to_owned(), default.to_owned()))
+        .chain(std::env::vars_os().filter_map(of_s3));
+    let (store, prefix) = parse_url_opts(&Url::parse(url)?, options)?;
+    Ok((store.into(), prefix))
+}
+
 impl Bucket {
-    /// The bucket in the settings. Its region, its keys and a server other than Amazon's are in the environment variables that all
-    /// programs for S3 read, such as `AWS_REGION`, `AWS_ACCESS_KEY_ID` and `AWS_ENDPOINT_URL`.
+    /// The bucket in the settings.
     ///
     /// # Errors
     /// When the URL or a variable is invalid.
@@ -43,24 +61,13 @@ impl Bucket {
         if settings.bucket.is_empty() {
             return Ok(None);
         }
-        tls::install_provider();
-        let of_s3 = |(name, value): (OsString, OsString)| {
-            let name = name.into_string().ok()?;
-            let value = value.into_string().ok()?;
-            name.starts_with("AWS_").then_some((name, value))
-        };
-        let (name, default) = REQUEST_WITHIN;
-        let options = std::iter::once((name.to_owned(), default.to_owned()))
-            .chain(std::env::vars_os().filter_map(of_s3));
-        let (store, prefix) = parse_url_opts(&Url::parse(&settings.bucket)?, options)?;
-        Ok(Some(Self {
-            store: store.into(),
-            prefix,
-        }))
+        let (store, prefix) = open_s3(&settings.bucket)?;
+        Ok(Some(Self { store, prefix }))
     }
 
     /// The part of the bucket that belongs to this cluster.
-    pub(super) fn of_cluster(self, cluster_id: &str) -> Self {
+    #[must_use]
+    pub(crate) fn of_cluster(self, cluster_id: &str) -> Self {
         Self {
             prefix: self.prefix.join(cluster_id),
             ..self
@@ -90,7 +97,7 @@ impl Bucket {
     }
 
     /// Begins to store a file. It is there after [`Writer::finish`].
-    pub(super) fn write(&self, key: BlobKey) -> Writer {
+    pub(crate) fn write(&self, key: BlobKey) -> Writer {
         let store = Arc::clone(&self.store);
         let writer = BufWriter::with_capacity(store, self.path(key), PART_BYTES);
         Writer(writer.with_max_concurrency(PARTS_MAX))
@@ -119,14 +126,14 @@ impl Bucket {
 }
 
 /// A file on its way into the bucket.
-pub(super) struct Writer(BufWriter);
+pub(crate) struct Writer(BufWriter);
 
 impl Writer {
-    pub(super) async fn put(&mut self, block: Bytes) -> Result<(), Error> {
+    pub(crate) async fn put(&mut self, block: Bytes) -> Result<(), Error> {
         self.0.put(block).await
     }
 
-    pub(super) async fn finish(mut self) -> std::io::Result<()> {
+    pub(crate) async fn finish(mut self) -> std::io::Result<()> {
         self.0.shutdown().await
     }
 }

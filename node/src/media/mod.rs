@@ -32,7 +32,7 @@ use crate::peer::Lane;
 use crate::router::{Router, refusal};
 use crate::types::{NodeId, ShardId, UserId};
 
-pub use bucket::Bucket;
+pub use bucket::{Bucket, open_s3};
 pub use links::Purpose;
 pub use transfers::Transfer;
 use transfers::Transfers;
@@ -107,6 +107,10 @@ impl Media {
             transfers: Transfers::default(),
         });
         let context = media.context();
+        let limited = Arc::clone(&media);
+        context.follow_settings(move |config| {
+            limited.uploads.set(config.media.upload_bytes_per_second)
+        });
         context.spawn(keeper::run(Arc::clone(&media)));
         if media.bucket.is_some() {
             context.spawn(archive::run(Arc::clone(&media)));
@@ -121,7 +125,7 @@ impl Media {
     /// The largest file that may be uploaded, in bytes.
     #[must_use]
     pub fn bytes_max(&self) -> u64 {
-        self.context().config.media.file_bytes_max
+        self.context().settings().media.file_bytes_max
     }
 
     /// Counts an upload or a download until its end. The client is a user, or a link at one address.
@@ -261,6 +265,15 @@ impl Media {
             }
         }
         Ok(true)
+    }
+
+    /// Finds a file of any user, for a backup.
+    ///
+    /// # Errors
+    /// As [`Media::find`].
+    pub async fn find_any(&self, owner: &str, id: &str) -> Result<File, Error> {
+        let by = self.cluster_for(UserId::parse(owner).map_err(|_| absent())?);
+        self.find(&by, owner, id).await
     }
 
     /// The identity by which the cluster acts for a user.

@@ -165,6 +165,6 @@ impl Writer {
 }
 
 fn without_majority() -> Error {
-    let why = "too few of the nodes that store this file answer; continue later";
+    let why = "too few of the nodes that store this file answer and have room; continue later";
     refusal::retryable(Code::Unavailable, why, 0)
 }

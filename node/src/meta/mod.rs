@@ -2,8 +2,9 @@
 //!
 //! The whole state is one row. Every change raises the epoch. The founding plan is its first content. Then nodes join
 //! and leave ([`nodes`]), and replicas of shards move between them ([`moves`]). The id of a replica or of a node that has
-//! left is never used again.
+//! left is never used again. [`levels`] decides which formats the cluster uses.
 
+mod levels;
 mod moves;
 mod nodes;
 mod state;
@@ -11,14 +12,18 @@ mod state;
 mod tests;
 
 use roost_proto::storage::{
-    Applied, Batch, ClusterState, Command, Found, Outcome, command::Command as Kind,
+    Applied, Batch, ChangeAdminToken, ClusterState, Command, Found, Outcome,
+    command::Command as Kind,
 };
 use roost_proto::v1::Code;
 
+use crate::auth::AdminToken;
 use crate::cluster;
-use crate::shard::{AHEAD, BatchOutcome, Effects, Machine, Txn, done, refused};
+use crate::shard::{AHEAD, BatchOutcome, Effects, Machine, Txn, done, level_after, refused};
 use crate::storage::Error;
 use crate::storage::keys::Key;
+
+pub use levels::RAISE_AFTER_MS;
 
 /// The state machine of the meta shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,6 +34,7 @@ impl Machine for MetaShard {
         let (applied_key, cluster_key) = (Key::Applied(txn.home()), Key::Cluster(txn.home()));
         let mut applied: Applied = txn.hot(&applied_key)?.unwrap_or_default();
         applied.time_ms = applied.time_ms.max(batch.time_ms);
+        applied.level = level_after(&applied, batch)?;
         txn.put_hot(&applied_key, applied.clone());
 
         let before: ClusterState = txn.row(&cluster_key)?.unwrap_or_default();
@@ -37,7 +43,11 @@ impl Machine for MetaShard {
         let outcomes = outcomes
             .map(|command| dispatch(&mut cluster, command, applied.time_ms))
             .collect();
-        let mut effects = Effects::default();
+        let compares = |command: &Command| matches!(command.command, Some(Kind::Compare(_)));
+        let mut effects = Effects {
+            freezes: batch.commands.iter().any(compares),
+            ..Effects::default()
+        };
         if cluster != before {
             txn.put_row(&cluster_key, &cluster);
             effects.cluster = Some(cluster);
@@ -45,7 +55,12 @@ impl Machine for MetaShard {
         Ok(BatchOutcome { outcomes, effects })
     }
 
-    fn renumber(&self, txn: &mut Txn<'_>, _: Option<&str>) -> Result<Option<String>, Error> {
+    fn renumber(
+        &self,
+        txn: &mut Txn<'_>,
+        _: u32,
+        _: Option<&str>,
+    ) -> Result<Option<String>, Error> {
         let key = Key::Cluster(txn.home());
         if let Some(mut cluster) = txn.row::<ClusterState>(&key)? {
             recover(&mut cluster);
@@ -56,6 +71,42 @@ impl Machine for MetaShard {
 
     fn is_watched_everywhere(&self) -> bool {
         true
+    }
+}
+
+/// The meta shard during its recovery, with what its node has heard of a newer state. A token that was ended stays so, and the formats that
+/// user shards have begun to use stay active.
+#[derive(Debug)]
+pub struct Recovering {
+    /// The epoch of that state.
+    pub epoch: u64,
+    /// `None` if it was never changed.
+    pub admin_token: Option<AdminToken>,
+    /// See [`versions`](crate::versions).
+    pub active_level: u32,
+}
+
+impl Machine for Recovering {
+    fn apply(&self, txn: &mut Txn<'_>, batch: &Batch) -> Result<BatchOutcome, Error> {
+        MetaShard.apply(txn, batch)
+    }
+
+    fn renumber(
+        &self,
+        txn: &mut Txn<'_>,
+        leaps: u32,
+        after: Option<&str>,
+    ) -> Result<Option<String>, Error> {
+        let key = Key::Cluster(txn.home());
+        let cluster = txn.row::<ClusterState>(&key)?;
+        if let Some(mut cluster) = cluster.filter(|cluster| cluster.epoch < self.epoch) {
+            if let Some(token) = &self.admin_token {
+                set_admin_token(&mut cluster, token);
+            }
+            cluster.active_level = cluster.active_level.max(self.active_level);
+            txn.put_row(&key, &cluster);
+        }
+        MetaShard.renumber(txn, leaps, after)
     }
 }
 
@@ -88,8 +139,37 @@ pub(crate) fn dispatch(cluster: &mut ClusterState, command: &Command, now_ms: u6
         Some(Kind::PreferLeader(command)) => moves::prefer_leader(cluster, command),
         Some(Kind::RecoverShard(command)) => moves::recover(cluster, command, now_ms),
         Some(Kind::PauseMoves(command)) => moves::pause(cluster, command),
+        Some(Kind::RaiseLevel(command)) => levels::raise(cluster, command, now_ms),
+        Some(Kind::NoteBackup(command)) => note_backup(cluster, command.backup_ms),
+        Some(Kind::ChangeAdminToken(command)) => change_admin_token(cluster, command),
+        Some(Kind::Compare(_)) => done(false),
         _ => refused(Code::Internal, "a command for a user shard"),
     }
+}
+
+fn note_backup(cluster: &mut ClusterState, backup_ms: u64) -> Outcome {
+    if cluster.backup_ms != backup_ms {
+        cluster.backup_ms = backup_ms;
+        cluster.epoch += 1;
+    }
+    done(false)
+}
+
+/// If another command came first, the old token has ended, too.
+fn change_admin_token(cluster: &mut ClusterState, change: &ChangeAdminToken) -> Outcome {
+    let Ok(token) = AdminToken::parse(&change.token) else {
+        return refused(Code::Invalid, "the command has no valid token");
+    };
+    if cluster.admin_token_hash == change.old_hash && cluster.admin_token != change.token {
+        set_admin_token(cluster, &token);
+        cluster.epoch += 1;
+    }
+    done(false)
+}
+
+fn set_admin_token(cluster: &mut ClusterState, token: &AdminToken) {
+    cluster.admin_token_hash = token.hash().as_bytes().to_vec().into();
+    cluster.admin_token = token.reveal();
 }
 
 /// Stores the first plan. A later plan changes nothing, and is refused if it is for another cluster.

@@ -6,6 +6,7 @@ use roost_proto::storage::{
 };
 use roost_proto::v1::Code;
 
+use super::levels;
 use super::state::{is_lost, left_without_majority, member};
 use crate::shard::{done, refused};
 use crate::types::NodeId;
@@ -36,10 +37,14 @@ pub(super) fn join(cluster: &mut ClusterState, join: &JoinNode) -> Outcome {
     if member(cluster, &node.id).is_some() {
         return put_record(cluster, node);
     }
+    if let Err(refused) = levels::check(cluster, node) {
+        return refused;
+    }
     cluster.nodes.push(Member {
         record: Some(node.clone()),
         standing: Standing::Serving.into(),
     });
+    levels::note_records(cluster);
     cluster.epoch += 1;
     done(false)
 }
@@ -69,11 +74,15 @@ pub(super) fn update(cluster: &mut ClusterState, update: &UpdateNode) -> Outcome
 }
 
 fn put_record(cluster: &mut ClusterState, node: &NodeRecord) -> Outcome {
+    if let Err(refused) = levels::check(cluster, node) {
+        return refused;
+    }
     let Some(known) = member(cluster, &node.id) else {
         return unknown();
     };
     if known.record.as_ref() != Some(node) {
         known.record = Some(node.clone());
+        levels::note_records(cluster);
         cluster.epoch += 1;
     }
     done(false)

@@ -213,7 +213,7 @@ fn leaders_tell_a_recovered_meta_shard_where_replicas_are() {
     let meta = Meta::of(3);
     let old = meta.state().placement[0].replicas.clone();
     let mut txn = Txn::new(&meta.0, HOME);
-    assert_eq!(MetaShard.renumber(&mut txn, None).unwrap(), None);
+    assert_eq!(MetaShard.renumber(&mut txn, 1, None).unwrap(), None);
     meta.0.write(Writes(txn.into_ops())).unwrap();
     assert!(meta.state().epoch > AHEAD && meta.state().next_replica > AHEAD);
     let moved = ReplicaPlacement {
@@ -585,4 +585,26 @@ fn nothing_comes_before_the_plan() {
     );
     let plan = Some(founding("one", 3));
     assert_eq!(meta.change(Kind::Found(Found { plan })).shards, 2);
+}
+
+#[test]
+fn a_recovery_from_an_old_copy_revives_no_ended_token() {
+    let token = AdminToken::from_random([7; 32]);
+    for (epoch, is_newer) in [(1, false), (2, true)] {
+        let (meta, admin_token) = (Meta::of(3), Some(token.clone()));
+        let mut txn = Txn::new(&meta.0, HOME);
+        let heard = Recovering {
+            epoch,
+            admin_token,
+            active_level: 2,
+        };
+        heard.renumber(&mut txn, 1, None).unwrap();
+        let cluster: ClusterState = txn.row(&Key::Cluster(HOME)).unwrap().unwrap();
+        assert_eq!(cluster.epoch, 1 + AHEAD);
+        assert_eq!(
+            cluster.admin_token_hash == token.hash().as_bytes()[..],
+            is_newer
+        );
+        assert_eq!(cluster.active_level == 2, is_newer);
+    }
 }

@@ -189,6 +189,12 @@ metrics! {
         "Replicas that a shard should have, as the nodes of its replicas know it."
     Gauge MOVING_REPLICAS = "roost_replica_moving_replicas", Count;
         "Replicas that are moving to another node or are being replaced, in the whole cluster, as this node knows it."
+    Counter EQUAL_STATES = "roost_replica_equal_states_total", Count;
+        "Comparisons in which a replica of this node had the same state as all others of its shard."
+    Counter DIFFERENT_STATES = "roost_replica_different_states_total", Count;
+        "Comparisons in which a replica of this node had another state than one of the others. This must never happen."
+    Counter UNCOMPARED_STATES = "roost_replica_uncompared_states_total", Count;
+        "Comparisons without a result, because a replica was away or did not read its state within a sixth of storage.reclaim_ms."
     Counter RESTARTS = "roost_replica_restarts_total", Count;
         "Replicas of this node that were restarted because their Raft task had died."
 
@@ -323,6 +329,8 @@ metrics! {
     // The node as a whole.
     Gauge CERTIFICATE_EXPIRY = "roost_node_certificate_expiry_timestamp_seconds", Seconds;
         "When the certificate for clients expires, in seconds since 1970. Missing if the node has none."
+    Gauge BACKUP_AGE = "roost_node_backup_age_seconds", Seconds;
+        "Age of the cluster's newest complete backup. Absent until there is one."
     Gauge CLOCK_OFFSET = "roost_node_clock_offset_seconds", Seconds;
         "This node's wall clock minus that of the majority."
     Gauge CONNECTIONS = "roost_node_open_connections", Count, by "port";

@@ -56,6 +56,7 @@ const UNITS: &[&str] = &[
     "texts",
     "wakes",
     "copies",
+    "states",
     "flag",
     "limit",
 ];

@@ -52,6 +52,13 @@ impl Core {
         tokio::spawn(Supervisor::new(Arc::clone(&router)).run());
         let sessions = Sessions::new(Arc::clone(&router));
         context.spawn(Arc::clone(&sessions).even_out());
+        context.spawn(Arc::clone(&replicas).compare());
+        let limited = Arc::clone(&sessions);
+        context.follow_settings(move |config| {
+            limited.set_rates(&config.session);
+            let pace = limited.router.replicas.pace();
+            pace.set(config.raft.snapshot_bytes_per_second);
+        });
         Ok(Self {
             replicas,
             sessions,

@@ -73,7 +73,7 @@ async fn watch_disk(replicas: Arc<Replicas>) {
 }
 
 fn note_space(context: &NodeContext, space: &DiskSpace) {
-    let reserve = f64::from(context.config.storage.disk_reserve_percent) / 100.0;
+    let reserve = f64::from(context.settings().storage.disk_reserve_percent) / 100.0;
     let low = space.free_ratio() < reserve;
     context
         .health
@@ -118,14 +118,14 @@ async fn measure_store(store: Arc<dyn Store>) {
 }
 
 async fn collect_logs(replicas: Arc<Replicas>) {
-    let config = &replicas.context.config;
-    let age = config.storage.log_age();
+    let age = replicas.context.config.storage.log_age();
     let mut tick = every(age / COLLECTIONS_PER_AGE);
     loop {
         tick.tick().await;
         let all = replicas.all();
         let lengths = all.iter().map(|replica| replica.group().log_bytes());
-        let bytes = longest_kept(lengths.collect(), config.raft.log_bytes_max);
+        let bytes_max = replicas.context.settings().raft.log_bytes_max;
+        let bytes = longest_kept(lengths.collect(), bytes_max);
         for replica in all {
             if let Err(error) = replica.group().collect(Keep { age, bytes }).await {
                 tracing::error!(shard = %replica.shard(), %error, "cannot purge a log");

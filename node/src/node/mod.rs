@@ -1,6 +1,7 @@
 //! Starts a node in the order in which its parts depend on each other, and stops it in reverse order: [`run`] configures the
 //! process, opens the store, joins the cluster, serves and drains.
 
+mod admin_token;
 mod core;
 mod descriptors;
 mod founding;
@@ -10,6 +11,8 @@ mod listeners;
 mod local;
 mod moves;
 mod rebuild;
+mod reload;
+mod restore;
 mod stop;
 mod supervisor;
 
@@ -22,6 +25,7 @@ use anyhow::Context as _;
 use roost_proto::storage::{KeptIdentity, NodeRecord};
 use rustix::fs::Mode;
 use rustix::process::umask;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -44,9 +48,14 @@ use founding::Founding;
 use listeners::{Listeners, Ports};
 
 pub use self::core::Core;
+pub use self::reload::Load;
+pub use self::restore::{Restored, restore};
 
 /// A file beside the admin token. It lists where administrators reach the nodes on this host, one address per line.
 pub const ADMIN_SERVERS_FILE: &str = "admin.servers";
+
+/// The file beside the admin token that has the cluster's secret.
+pub const SECRET_FILE: &str = "cluster.secret";
 
 /// How a node ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,14 +66,17 @@ pub enum Ended {
     Failed,
 }
 
-/// Runs a node until it is told to stop (SIGTERM, Ctrl-C, or a closed standard input where configured).
+/// Runs a node until it is told to stop (SIGTERM, Ctrl-C, or a closed standard input where configured). On SIGHUP it calls `load` for
+/// new settings.
 ///
 /// # Errors
 /// The reason why the node cannot start: a port in use, data of another cluster or format, a damaged disk.
-pub async fn run(config: Config) -> anyhow::Result<Ended> {
+pub async fn run(config: Config, load: Load) -> anyhow::Result<Ended> {
     // The files hold messages. They are private also in a directory that others may read.
     umask(Mode::from_raw_mode(0o077));
-    let metrics = configure(&config)?;
+    let hangups = signal(SignalKind::hangup()).context("cannot wait for signals")?;
+    let (metrics, filter) = configure(&config)?;
+    restore::check_is_over(&config.data_dir)?;
     let descriptors = Descriptors::claim(config.session.sessions_max);
     let ports = Ports::bind(&config, &descriptors)?;
     let serves_on = Duration::from_millis(config.drain_after_ms);
@@ -85,6 +97,7 @@ pub async fn run(config: Config) -> anyhow::Result<Ended> {
     let founding = open(&config, store, kept, Some(metrics.clone())).inspect_err(damaged)?;
     let context = &founding.context;
     context.spawn(housekeeping::run(Arc::clone(context), metrics));
+    context.spawn(reload::run(Arc::clone(context), hangups, load, filter));
     tracing::info!(node = %context.me, name = config.name, "the node starts");
 
     let listeners = Listeners::start(ports, &founding, certificate.as_ref()).await;
@@ -156,9 +169,9 @@ async fn drain(context: &NodeContext, node: Option<Core>, listeners: Listeners) 
 }
 
 /// Prepares the process: its log and its metrics. Warns of settings that are not safe.
-fn configure(config: &Config) -> anyhow::Result<Exposition> {
+fn configure(config: &Config) -> anyhow::Result<(Exposition, telemetry::Filter)> {
     check_processor()?;
-    telemetry::init(&config.log)?;
+    let filter = telemetry::init(&config.log)?;
     let metrics = metrics::install()?;
     metrics::set_bounds(config);
     if let Some(address) = config.unencrypted_clients() {
@@ -170,7 +183,7 @@ fn configure(config: &Config) -> anyhow::Result<Exposition> {
             "this node breaks one of its guarantees on purpose, for a test"
         );
     }
-    Ok(metrics)
+    Ok((metrics, filter))
 }
 
 /// Checks that the processor has the instructions that RocksDB's checksums are compiled to. A virtual machine with a
@@ -217,23 +230,18 @@ fn open(
 ) -> anyhow::Result<Arc<Founding>> {
     let identity = identity::of_store(&*store, kept.as_ref())?;
     let ages = StoreAges::new(identity.store, rand::random(), Arc::clone(&store))?;
-    let record = versions::announced(NodeRecord {
-        name: config.name.clone(),
-        peer_address: config.advertised_peer(),
-        client_address: config.advertised_client(),
-        web_url: config.advertised_web(),
+    let record = NodeRecord {
         store_age: Some(ages.opened()),
-        zone: config.cluster.zone.clone(),
-        id: identity.id,
-        ..NodeRecord::default()
-    });
-    let blobs = Blobs::new(config.data_dir.join("media"));
+        ..record(config, identity.id)
+    };
+    let blobs = blobs(config);
     blobs.recover().context("cannot read the files of users")?;
     let store_failed = CancellationToken::new();
     let context = NodeContext {
         me: NodeId::parse(&record.id)?,
         record,
         config: config.clone(),
+        reloaded: watch::Sender::new(Arc::new(config.clone())),
         request_timeout: REQUEST_TIMEOUT,
         syncer: start_syncer(Arc::clone(&store), store_failed.clone())?,
         ages: Arc::new(ages),
@@ -248,6 +256,23 @@ fn open(
         shutdown: CancellationToken::new(),
     };
     Founding::load(Arc::new(context), kept)
+}
+
+/// What the node with this id tells the others of itself.
+fn record(config: &Config, id: String) -> NodeRecord {
+    versions::announced(NodeRecord {
+        id,
+        name: config.name.clone(),
+        peer_address: config.advertised_peer(),
+        client_address: config.advertised_client(),
+        web_url: config.advertised_web(),
+        zone: config.cluster.zone.clone(),
+        ..NodeRecord::default()
+    })
+}
+
+fn blobs(config: &Config) -> Blobs {
+    Blobs::new(config.data_dir.join("media"))
 }
 
 fn start_syncer(store: Arc<dyn Store>, failed: CancellationToken) -> anyhow::Result<Arc<Syncer>> {
@@ -268,6 +293,7 @@ async fn join(founding: &Arc<Founding>) -> anyhow::Result<Core> {
     let links = open_links(founding, plan.cluster_id.clone());
     context.spawn(look_for_others(Arc::clone(founding), links.lost()));
     context.spawn(identity::follow(Arc::clone(context)));
+    context.spawn(admin_token::follow(Arc::clone(context)));
     let core = Core::build(Arc::clone(context), links, plan).await?;
     housekeeping::start(&core.replicas);
     Ok(core)

@@ -180,7 +180,7 @@ impl Dialer {
         let [level_min, level] = LEVELS;
         metadata.insert(VERSION, versions::PEER_WIRE.into());
         metadata.insert(level_min, versions::FEATURE_LEVEL_MIN.into());
-        metadata.insert(level, versions::FEATURE_LEVEL.into());
+        metadata.insert(level, versions::feature_level().into());
         request
     }
 }

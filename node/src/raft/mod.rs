@@ -10,7 +10,7 @@
 //! - `snapshot`: the transfer of a whole state, and the node's rate limit for it.
 //! - `adapter`: openraft's storage and network interfaces over these rooms, and its settings.
 //! - `group`: the interface for the layers above, the heartbeats of a node, hand-overs and changes of members.
-//! - `recovery`: makes a new replica of the data of one whose group has lost its majority for good.
+//! - `recovery`: makes a new replica of the data of one whose group has lost its majority for good, or of a backup.
 //!
 //! `timing` has the time-outs of all rooms, and `error` their errors. `fuzzing` lets fuzz tests reach the decoders.
 //!
@@ -41,7 +41,7 @@ pub use group::{
     StateWatch, Step, heartbeat,
 };
 pub use log::Keep;
-pub use recovery::{Survivor, recover};
-pub use snapshot::{Receiving, SNAPSHOTS_MAX, SnapshotLimits};
+pub use recovery::{Import, Survivor, recover};
+pub use snapshot::{Export, ExportedRows, Receiving, SNAPSHOTS_MAX, SnapshotLimits};
 pub use timing::Timing;
 pub use types::seed;

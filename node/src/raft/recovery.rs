@@ -3,17 +3,22 @@
 //! The new replica has an id of its own and is the only member of a new group, so nothing that the former members still send can
 //! reach it. All entries in the log of the old replica count as committed. Then numbers that others remember continue ahead
 //! ([`Machine::renumber`]). The old replica does not change until the new one is complete. One write then puts it in the old one's place.
+//!
+//! A shard that is restored from a backup begins in the same way, with an [`Import`] in place of the old replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use openraft::CommittedLeaderId;
 use roost_proto::storage::{LocalReplica, ReplicaState};
 
-use super::apply::{Applier, States};
+use super::apply::{Applier, States, View};
 use super::log::{self, LogStore};
-use super::snapshot;
-use super::types::{Entry, FrozenState, LogId, Membership, Payload, Vote};
+use super::snapshot::{self, Chunk, ChunkWriter};
+use super::types::codec::decode_message;
+use super::types::{Entry, LogId, Membership, Payload, Vote};
+use crate::shard::read::Reader;
 use crate::shard::{AHEAD, Machine, Txn};
 use crate::storage::keys::{Key, replica_log_range, replica_state_range};
 use crate::storage::syncer::Syncer;
@@ -65,48 +70,26 @@ impl Survivor {
         let states = States::open(self.store.clone(), self.shard, successor)?;
         let states = Arc::new(states);
         let last = self.copy(old, log, &states)?;
-        renumber(&states, &*self.machine)?;
-
-        // Epochs of sessions begin with the term, and the lost replicas may have been some terms further.
+        renumber(&states, &*self.machine, 1)?;
         let term = log.vote().leader_id.term.max(last.leader_id.term) + AHEAD;
-        let leader = CommittedLeaderId::new(term, successor.0);
-        let members = BTreeMap::from([(successor.0, self.node)]);
-        let first = Entry {
-            log_id: LogId::new(leader, last.index + 1),
-            payload: Payload::Membership(Membership::new(
-                vec![BTreeSet::from([successor.0])],
-                members,
-            )),
-        };
-        let vote = Vote::new_committed(term, successor.0);
-        let mut batch = log::behind(successor, last, vote, &first);
+        let mut batch = lead_alone(&states, self.shard, self.node, last, term);
         batch.delete_range(Column::Log, replica_log_range(self.replica));
         batch.delete_range(Column::State, replica_state_range(self.replica));
-        for (replica, state) in [
-            (self.replica, ReplicaState::Retired),
-            (successor, ReplicaState::Active),
-        ] {
-            let row = LocalReplica {
-                replica: replica.0,
-                shard: self.shard.0,
-                generation: states.home().generation,
-                state: state.into(),
-                ..LocalReplica::default()
-            };
-            batch.put_row(&Key::Replica(replica), &row);
-        }
+        let retired = LocalReplica {
+            replica: self.replica.0,
+            shard: self.shard.0,
+            state: ReplicaState::Retired.into(),
+            ..LocalReplica::default()
+        };
+        batch.put_row(&Key::Replica(self.replica), &retired);
         self.store.write(batch)
     }
 
     /// Copies the state, and applies the rest of the log to the copy. Returns the last entry.
     fn copy(&self, old: &States, log: &LogStore, to: &Arc<States>) -> Result<LogId, Error> {
-        let (view, home, progress) = old.freeze()?;
-        let mut next = progress.applied.map_or(0, |applied| applied.index + 1);
-        let frozen = FrozenState {
-            view,
-            home,
-            progress,
-        };
+        let frozen = old.freeze()?;
+        let applied = frozen.progress.applied;
+        let mut next = applied.map_or(0, |applied| applied.index + 1);
         snapshot::copy(frozen, to.home(), to)?;
         let replica = to.home().replica;
         let mut applier =
@@ -125,12 +108,88 @@ impl Survivor {
     }
 }
 
-fn renumber(states: &States, machine: &dyn Machine) -> Result<(), Error> {
+/// Writes the chunks of an [`Export`](super::Export) as the state of a new replica, in a store that no node uses.
+pub struct Import {
+    shard: ShardId,
+    states: States,
+    writer: Option<ChunkWriter>,
+    /// The last entry in the state, once it is complete.
+    last: Option<LogId>,
+}
+
+impl Import {
+    /// Begins a replica of which the store has nothing.
+    ///
+    /// # Errors
+    /// Errors of the store.
+    pub fn new(store: Arc<dyn Store>, shard: ShardId, replica: ReplicaId) -> Result<Self, Error> {
+        Ok(Self {
+            shard,
+            states: States::open(store, shard, replica)?,
+            writer: None,
+            last: None,
+        })
+    }
+
+    /// Writes the next chunk, without sync.
+    ///
+    /// # Errors
+    /// A chunk that is damaged or out of order, and errors of the store.
+    pub fn accept(&mut self, chunk: Bytes) -> Result<(), Error> {
+        let chunk: Chunk = decode_message("chunk of a snapshot", chunk)?;
+        let begin = || ChunkWriter::new(self.states.home(), &chunk);
+        let writer = self.writer.get_or_insert_with(begin);
+        let received = writer.accept(&self.states, chunk)?;
+        self.last = received.and_then(|received| received.progress.applied);
+        Ok(())
+    }
+
+    /// Lets numbers continue ahead until the shard has made `leaps` in its life, and makes the replica the only member of its group.
+    /// Nothing is synced.
+    ///
+    /// # Errors
+    /// The last chunk is missing, and errors of the store.
+    pub fn finish(self, node: NodeId, machine: &dyn Machine, leaps: u32) -> Result<View, Error> {
+        let incomplete = || snapshot::refuse("its last chunk is missing");
+        let last = self.last.ok_or_else(incomplete)?;
+        let view = self.states.view();
+        let before = Reader::new(view.store().as_ref(), view.home()).applied()?;
+        let leaps = leaps.saturating_sub(before.leaps).max(1);
+        renumber(&self.states, machine, leaps)?;
+        let term = last.leader_id.term + u64::from(leaps) * AHEAD;
+        let batch = lead_alone(&self.states, self.shard, node, last, term);
+        self.states.write(batch)?;
+        Ok(view)
+    }
+}
+
+/// The log and the row of a replica whose state ends with `last`, and that leads a new group alone. `term` must be far ahead: epochs of
+/// sessions begin with the term, and the lost replicas may have been some terms further.
+fn lead_alone(states: &States, shard: ShardId, node: NodeId, last: LogId, term: u64) -> Batch {
+    let replica = states.home().replica;
+    let members = BTreeMap::from([(replica.0, node)]);
+    let first = Entry {
+        log_id: LogId::new(CommittedLeaderId::new(term, replica.0), last.index + 1),
+        payload: Payload::Membership(Membership::new(vec![BTreeSet::from([replica.0])], members)),
+    };
+    let mut batch = log::behind(replica, last, Vote::new_committed(term, replica.0), &first);
+    let row = LocalReplica {
+        replica: replica.0,
+        shard: shard.0,
+        generation: states.home().generation,
+        state: ReplicaState::Active.into(),
+        ..LocalReplica::default()
+    };
+    batch.put_row(&Key::Replica(replica), &row);
+    batch
+}
+
+fn renumber(states: &States, machine: &dyn Machine, leaps: u32) -> Result<(), Error> {
     let mut after = None;
     loop {
         let view = states.view();
         let mut txn = Txn::new(view.store().as_ref(), view.home());
-        after = machine.renumber(&mut txn, after.as_deref())?;
+        after = machine.renumber(&mut txn, leaps, after.as_deref())?;
         states.write(Batch(txn.into_ops()))?;
         if after.is_none() {
             return Ok(());

@@ -8,7 +8,6 @@ use crate::faults::QUORUM_SILENCE_MAX;
 use crate::raft::Role;
 use crate::sabotage::{self, Break};
 use crate::types::NodeId;
-use crate::versions;
 
 impl Replica {
     /// The node that leads the shard, as far as this replica knows. `None` while this node's disk hangs, because the
@@ -112,21 +111,6 @@ impl Replica {
         tracing::info!(shard = %self.shard, term, "this replica leads");
     }
 
-    /// Refuses a command that some voter does not understand. A retry may succeed later: the voters are being upgraded,
-    /// or a leader with a newer version takes over.
-    pub(super) fn check_level(&self, level: u32) -> Result<(), Error> {
-        let lead = self.group.lead();
-        let lead = lead.borrow();
-        let levels = lead.voters.iter().map(|node| (self.feature_level)(*node));
-        if level <= versions::common_level(levels) {
-            Ok(())
-        } else {
-            Err(Error::Internal(
-                "not all voters support this command yet; upgrade all nodes".to_owned(),
-            ))
-        }
-    }
-
     /// Checks that this replica may accept new messages: it leads, its time is settled, and there is room on its disk and
     /// on the disks of a majority.
     pub(super) fn takes_messages(&self) -> Result<(), Error> {
@@ -161,7 +145,7 @@ impl Replica {
         term.ok_or_else(|| self.not_leader())
     }
 
-    fn not_leader(&self) -> Error {
+    pub(super) fn not_leader(&self) -> Error {
         Error::NotLeader {
             leader: *self.leader.borrow(),
         }

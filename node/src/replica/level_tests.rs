@@ -1,44 +1,48 @@
-//! A leader proposes no command that some voter does not understand, and no message without room on a majority of the
-//! disks.
+//! A leader proposes no command of a level that is not active, and no message without room on a majority of the disks.
 
 #![allow(clippy::unwrap_used)]
 
 use super::*;
-use crate::testing::{add, leader, parts};
+use crate::testing::{add, leader, limits, parts};
 use crate::versions::FEATURE_LEVEL;
 
-/// A leader whose only voter announces the feature level `announced`.
-async fn replica(announced: u32) -> Arc<Replica> {
+/// A leader whose node knows this active level.
+async fn replica(level: u32) -> Arc<Replica> {
     let group = leader().await;
+    let limits = limits();
     let parts = Parts {
-        feature_level: Arc::new(move |_| announced),
+        rules: Arc::new(move || Rules { limits, level }),
         ..parts(&group)
     };
     Replica::start(group.replica(), parts)
 }
 
-async fn propose(announced: u32, asked: u32) -> Result<(), Error> {
-    let replica = replica(announced).await;
-    let before = replica.group().state().now().last_log;
+/// Proposes a command of this level as another node does. Returns the level of the state afterwards.
+async fn propose(replica: &Replica, feature_level: u32) -> Result<u32, Error> {
     let proposal = Proposal {
-        feature_level: asked,
+        feature_level,
         ..proposal::encode(add("bob"))
     };
     let request = shard_request::Request::Propose(proposal);
-    let proposed = replica.handle(request).await.map(drop);
-    let grown = replica.group().state().now().last_log > before;
-    assert_eq!(grown, proposed.is_ok(), "a refused command leaves no entry");
-    proposed
+    replica.handle(request).await?;
+    Ok(reader(&replica.view()).applied().unwrap().level)
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_command_waits_until_every_voter_understands_it() {
-    assert!(propose(FEATURE_LEVEL, FEATURE_LEVEL).await.is_ok());
-    assert!(propose(FEATURE_LEVEL + 1, FEATURE_LEVEL).await.is_ok());
-    let older = propose(FEATURE_LEVEL - 1, FEATURE_LEVEL).await;
-    assert!(matches!(older, Err(Error::Internal(_))), "{older:?}");
-    // This build is a voter too, and does not understand the commands of a newer version.
-    let newer = propose(FEATURE_LEVEL + 1, FEATURE_LEVEL + 1).await;
+async fn a_leader_makes_no_command_of_a_level_that_is_not_active() {
+    let refused = replica(0).await.propose(add("bob")).await;
+    assert!(matches!(refused, Err(Error::Internal(_))), "{refused:?}");
+}
+
+/// Goal: messages do not wait until every leader has heard that the level has risen.
+#[tokio::test(start_paused = true)]
+async fn a_leader_takes_the_level_of_a_sender_if_it_understands_it() {
+    let replica = replica(0).await;
+    assert_eq!(
+        propose(&replica, FEATURE_LEVEL).await.unwrap(),
+        FEATURE_LEVEL
+    );
+    let newer = propose(&replica, FEATURE_LEVEL + 1).await;
     assert!(matches!(newer, Err(Error::Internal(_))), "{newer:?}");
 }
 

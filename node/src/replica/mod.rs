@@ -8,6 +8,8 @@ mod account_tests;
 mod barrier;
 mod chores;
 pub mod clock;
+mod comparisons;
+mod cuts;
 mod delivery;
 mod error;
 mod external_job;
@@ -39,8 +41,8 @@ use roost_proto::peer::{
     AttachRequest, AttachResponse, MediaFound, ShardResponse, SignalResponse, shard_request,
     shard_response,
 };
-use roost_proto::storage::{Limits, Outcome, Proposal, command};
-use roost_proto::v1::{self, Code, Status};
+use roost_proto::storage::{Outcome, Proposal, command};
+use roost_proto::v1::{self, Code};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -49,25 +51,24 @@ pub use error::Error;
 pub use external_job::{ExternalJob, JobQueues};
 pub use linger::Linger;
 pub use outbox_signals::OutboxSignals;
-pub use proposer::Bounds;
-pub use replicas::Replicas;
+pub use proposer::{Bounds, Rules, RulesNow};
+pub use replicas::{Replicas, limits};
 
 use crate::limits::Meters;
-use crate::metrics;
 use crate::raft::{RaftGroup, Role, View};
+use crate::shard::Effects;
 use crate::shard::read::{self, Reader, answers};
-use crate::shard::{Effects, UserFill};
 use crate::types::{NodeId, ReplicaId, ShardId, UserId};
+use crate::versions;
 use barrier::Barrier;
 use clock::{ShardClock, Time, Vitals};
+use comparisons::Checksums;
+use cuts::Cuts;
 use delivery::Delivery;
 use proposer::Proposer;
 use reads::DeviceRecord;
 use sightings::Sightings;
 use sleepers::Sleepers;
-
-/// The newest feature level that a node has announced.
-pub type LevelOf = Arc<dyn Fn(NodeId) -> u32 + Send + Sync>;
 
 /// One shard's copy on this node.
 pub struct Replica {
@@ -95,7 +96,9 @@ pub struct Replica {
     disk_hangs: watch::Receiver<bool>,
     /// See [`Replica::leader`].
     leader: watch::Sender<Option<NodeId>>,
-    feature_level: LevelOf,
+    rules: RulesNow,
+    cuts: Cuts,
+    checksums: Checksums,
     damage: Arc<Mutex<Option<String>>>,
     stop: CancellationToken,
 }
@@ -108,8 +111,8 @@ pub struct Parts {
     pub group: Arc<RaftGroup>,
     /// Shard time.
     pub clock: Arc<ShardClock>,
-    /// Limits that the leader passes to the state machine with every batch.
-    pub limits: Limits,
+    /// What the leader passes to the state machine with every batch.
+    pub rules: RulesNow,
     /// Bounds of the proposer.
     pub bounds: Bounds,
     /// Most attachments and watches of the shard, together.
@@ -124,8 +127,6 @@ pub struct Parts {
     pub vitals: Arc<Vitals>,
     /// Whether a sync of this node's store takes longer than [`Timing::sync_max`](crate::raft::Timing::sync_max).
     pub disk_hangs: watch::Receiver<bool>,
-    /// The feature level of each node.
-    pub feature_level: LevelOf,
 }
 
 impl Replica {
@@ -138,7 +139,7 @@ impl Replica {
             parts.shard,
             Arc::clone(&group),
             Arc::clone(&parts.clock),
-            parts.limits,
+            Arc::clone(&parts.rules),
             parts.bounds,
             stop.clone(),
         );
@@ -158,7 +159,7 @@ impl Replica {
             ),
             group,
             clock: parts.clock,
-            dedup_window_ms: parts.limits.dedup_window_ms,
+            dedup_window_ms: (parts.rules)().limits.dedup_window_ms,
             outbox: parts.outbox,
             trims: Notify::new(),
             has_external_job: Notify::new(),
@@ -171,7 +172,9 @@ impl Replica {
             vitals: parts.vitals,
             disk_hangs: parts.disk_hangs,
             leader: watch::Sender::default(),
-            feature_level: parts.feature_level,
+            rules: parts.rules,
+            cuts: Cuts::default(),
+            checksums: Checksums::default(),
             stop,
         });
         let leadership = Arc::clone(&replica);
@@ -290,6 +293,9 @@ impl Replica {
             shard_request::Request::Spend(request) => {
                 shard_response::Response::Spent(self.spend(&request)?)
             }
+            shard_request::Request::Cut(step) => {
+                shard_response::Response::Cut(self.cut(step).await?)
+            }
             shard_request::Request::Signal(request) => {
                 let devices = self.signal(*request)?;
                 shard_response::Response::Signal(SignalResponse { devices })
@@ -305,7 +311,9 @@ impl Replica {
     /// # Errors
     /// [`Error::DiskLow`] for new messages below the disk reserve; see [`Error`].
     pub async fn propose(&self, command: command::Command) -> Result<Outcome, Error> {
-        self.propose_encoded(proposal::encode(command)).await
+        let proposal = proposal::encode(command);
+        proposal::check_level(&proposal, (self.rules)().level).map_err(Error::Internal)?;
+        self.propose_encoded(proposal).await
     }
 
     /// As [`Replica::propose`], for an encoded command.
@@ -320,7 +328,10 @@ impl Replica {
         if proposal.needs_time {
             self.wait_for_time()?;
         }
-        self.check_level(proposal.feature_level)?;
+        if !versions::understands(proposal.feature_level) {
+            let why = "this node's program is too old for the command";
+            return Err(Error::Internal(why.to_owned()));
+        }
         self.proposer.propose(proposal).await
     }
 
@@ -413,7 +424,7 @@ impl Replica {
                 self.sleepers.add(asleep.into_iter().cloned());
                 self.has_external_job.notify_one();
             }
-            count(&effects);
+            report::count(&effects);
             for destination in effects.outbox {
                 self.outbox.raise(self.shard, destination);
             }
@@ -440,48 +451,6 @@ impl Replica {
         self.delivery.close();
         self.stop.cancel();
         self.group.shutdown().await;
-    }
-}
-
-fn count(effects: &Effects) {
-    metrics::FORGOTTEN_RECEIPTS
-        .handle()
-        .increment(effects.forgotten_receipts);
-    metrics::EVICTED_ENTRIES
-        .handle()
-        .increment(effects.evicted_entries);
-    metrics::DROPPED_COPIES
-        .handle()
-        .increment(effects.dropped_copies);
-    for fill in &effects.senders {
-        metrics::SENDER_IDS.handle().record(fill.ids as f64);
-        metrics::SENDER_CHAINS.handle().record(fill.chains as f64);
-        metrics::RECIPIENT_ENTRIES
-            .handle()
-            .record(fill.queue_entries as f64);
-        metrics::RECIPIENT_BYTES
-            .handle()
-            .record(fill.queue_bytes as f64);
-    }
-    for fill in &effects.users {
-        match *fill {
-            UserFill::ReadMarks(marks) => metrics::READ_MARKS.handle().record(marks as f64),
-            UserFill::ReadsAhead(marks) => metrics::READS_AHEAD.handle().record(marks as f64),
-            UserFill::DeliveredAhead(ranges) => {
-                metrics::DELIVERED_AHEAD.handle().record(ranges as f64);
-            }
-            UserFill::Devices(devices) => metrics::DEVICES.handle().record(devices as f64),
-        }
-    }
-    for (_, receipt) in &effects.receipts {
-        metrics::RECEIPTS
-            .of(receipt.status().as_str_name())
-            .increment(1);
-        if receipt.status() == Status::Expired {
-            let ranges = receipt.exactly.iter();
-            let expired = ranges.map(|range| range.last - range.first + 1);
-            metrics::EXPIRED_ENTRIES.handle().increment(expired.sum());
-        }
     }
 }
 

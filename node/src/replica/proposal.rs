@@ -43,6 +43,7 @@ pub fn encode(command: command::Command) -> Proposal {
             | command::Command::WakeDevices(_)
             | command::Command::ChangeMedia(_)
             | command::Command::ChangeGroup(_)
+            | command::Command::RaiseLevel(_)
     );
     let user = match &command {
         command::Command::Send(send) => user_hash(&send.from),
@@ -94,6 +95,19 @@ pub fn encode_lingering(command: command::Command) -> Proposal {
     Proposal {
         may_wait: true,
         ..encode(command)
+    }
+}
+
+/// Refuses, at its sender, a command in a format that not all replicas may understand yet.
+///
+/// # Errors
+/// The reason. It is a fault of the code that has made the command.
+pub fn check_level(proposal: &Proposal, active_level: u32) -> Result<(), String> {
+    match proposal.feature_level {
+        level if level <= active_level => Ok(()),
+        level => Err(format!(
+            "the command needs feature level {level}, which is not active yet"
+        )),
     }
 }
 

@@ -55,6 +55,18 @@ impl Default for Bounds {
     }
 }
 
+/// What the leader writes into every batch, so that replicas with other settings and newer programs compute the same state.
+#[derive(Clone, Copy, Debug)]
+pub struct Rules {
+    /// From this node's settings.
+    pub limits: Limits,
+    /// The cluster's active feature level, as far as this node knows.
+    pub level: u32,
+}
+
+/// Returns the rules that hold now.
+pub type RulesNow = Arc<dyn Fn() -> Rules + Send + Sync>;
+
 /// Back-off for callers when the queue is full, milliseconds.
 const OVERLOAD_RETRY_MS: u64 = 50;
 
@@ -99,7 +111,7 @@ impl Proposer {
         shard: ShardId,
         group: Arc<RaftGroup>,
         clock: Arc<ShardClock>,
-        limits: Limits,
+        rules: RulesNow,
         bounds: Bounds,
         stop: CancellationToken,
     ) -> Self {
@@ -109,7 +121,7 @@ impl Proposer {
         let task = Task {
             group,
             clock,
-            limits,
+            rules,
             bounds,
             waiting,
             is_paused,
@@ -188,7 +200,7 @@ impl Proposer {
 struct Task {
     group: Arc<RaftGroup>,
     clock: Arc<ShardClock>,
-    limits: Limits,
+    rules: RulesNow,
     bounds: Bounds,
     waiting: mpsc::Receiver<QueuedCommand>,
     is_paused: watch::Receiver<bool>,
@@ -319,12 +331,13 @@ impl Task {
     /// Encodes the proposals as one log entry.
     fn entry(&self, proposals: Vec<Proposal>) -> Bytes {
         let levels = proposals.iter().map(|proposal| proposal.feature_level);
-        let time = self.clock.now();
+        let (time, rules) = (self.clock.now(), (self.rules)());
         let batch = EncodedBatch {
             time_ms: time.shard_ms,
             ahead_ms: time.ahead_ms,
-            limits: Some(self.limits),
-            feature_level: levels.max().unwrap_or_default(),
+            limits: Some(rules.limits),
+            // The sender of a command may have learned of a higher level before this node.
+            feature_level: levels.fold(rules.level, u32::max),
             commands: proposals
                 .into_iter()
                 .map(|proposal| proposal.command)

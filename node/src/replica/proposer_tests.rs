@@ -7,7 +7,7 @@ use roost_proto::storage::{Ack, command, outcome};
 use super::*;
 use crate::replica::linger::Linger;
 use crate::replica::proposal::{encode, encode_lingering};
-use crate::testing::{SHARD, add, follower, leader, limits, messages, noon};
+use crate::testing::{SHARD, add, follower, leader, messages, noon, rules};
 
 const BOUNDS: Bounds = Bounds {
     batch_entries_max: 4,
@@ -22,7 +22,7 @@ fn start(group: &Arc<RaftGroup>, bounds: Bounds) -> Proposer {
         SHARD,
         Arc::clone(group),
         noon(),
-        limits(),
+        rules(),
         bounds,
         CancellationToken::new(),
     )

@@ -9,6 +9,7 @@ use roost_proto::peer::{ClockRequest, RecoverResponse, Request, request};
 use roost_proto::storage::LocalReplica;
 
 use super::{Error, Replicas};
+use crate::meta::Recovering;
 use crate::peer::Lane;
 use crate::raft::{self, State, Survivor};
 use crate::types::{NodeId, ReplicaId, ShardId};
@@ -106,13 +107,22 @@ impl Replicas {
         }
         tracing::warn!(%shard, replica = %id, "the shard has lost its majority and continues with this replica alone; messages may be lost");
         self.close(shard).await;
+        let heard = self.context.placement();
+        let machine = match shard {
+            ShardId::META => Arc::new(Recovering {
+                epoch: heard.epoch,
+                admin_token: heard.admin_token.clone(),
+                active_level: heard.active_level,
+            }),
+            _ => self.machine(shard),
+        };
         let recovered = raft::recover(Survivor {
             shard,
             replica: id,
             node: self.context.me,
             store: Arc::clone(&self.context.store),
             syncer: Arc::clone(&self.context.syncer),
-            machine: self.machine(shard),
+            machine,
         });
         let recovered = recovered.await.map_err(|error| error.to_string());
         let continues = match recovered {

@@ -16,10 +16,12 @@ use super::clock::{ShardClock, Vitals};
 use super::fitness::Fitness;
 use super::recovery::Recovery;
 use super::{
-    Bounds, Error, ExternalJob, JobQueues, LevelOf, OutboxSignals, Parts, Replica, Target,
+    Bounds, Error, ExternalJob, JobQueues, OutboxSignals, Parts, Replica, Rules, RulesNow, Target,
 };
+use crate::config::Config;
 use crate::context::NodeContext;
 use crate::faults::CLOCK_OFFSET_MAX_MS;
+use crate::limits::Pace;
 use crate::meta::MetaShard;
 use crate::peer::{LinkId, Peers};
 use crate::raft::{
@@ -109,6 +111,12 @@ impl Replicas {
         std::mem::take(&mut self.external_jobs.1.lock())
     }
 
+    /// The node's rate for snapshots and backups.
+    #[must_use]
+    pub fn pace(&self) -> &Pace {
+        &self.pace.pace
+    }
+
     /// Sends the heartbeats of all shards that this node leads, together.
     pub async fn heartbeat(&self) {
         heartbeat::send(self.groups(), &self.peers).await;
@@ -161,7 +169,7 @@ impl Replicas {
                 shard,
                 group: Arc::clone(&group),
                 clock: Arc::new(self.shard_clock(&group)),
-                limits: self.limits(),
+                rules: self.rules(),
                 bounds: self.bounds(),
                 attachments_max: config.session.sessions_max.max(ATTACHMENTS_MAX),
                 outbox: Arc::clone(&self.outbox),
@@ -169,7 +177,6 @@ impl Replicas {
                 disk_low: self.disk_low(),
                 vitals: Arc::clone(&self.vitals),
                 disk_hangs: self.fitness.disk_hangs.subscribe(),
-                feature_level: self.feature_level(),
             },
         );
         self.by_shard.write().insert(shard, Arc::clone(&replica));
@@ -289,7 +296,7 @@ impl Replicas {
             .map_err(|_| Error::NoReplica)
     }
 
-    fn by_id(&self, id: ReplicaId) -> Option<Arc<Replica>> {
+    pub(super) fn by_id(&self, id: ReplicaId) -> Option<Arc<Replica>> {
         self.by_shard
             .read()
             .values()
@@ -331,35 +338,12 @@ impl Replicas {
         Arc::new(move || context.health.disk_low())
     }
 
-    /// The feature level of each node, as recorded in the meta shard.
-    fn feature_level(&self) -> LevelOf {
+    fn rules(&self) -> RulesNow {
         let context = Arc::clone(&self.context);
-        Arc::new(move |node| {
-            let placement = context.placements.borrow();
-            let node = placement.nodes().get(&node);
-            node.map_or(0, |node| node.feature_level)
+        Arc::new(move || Rules {
+            limits: limits(&context.settings()),
+            level: context.placements.borrow().active_level,
         })
-    }
-
-    fn limits(&self) -> Limits {
-        let (queue, sms) = (&self.context.config.queue, &self.context.config.sms);
-        let session = &self.context.config.session;
-        Limits {
-            queue_entries_max: queue.entries_max,
-            queue_bytes_max: queue.bytes_max,
-            dedup_window_ms: queue.dedup_window_ms,
-            sender_ids_max: queue.sender_ids_max,
-            chains_max: CHAINS_MAX,
-            devices_max: DEVICES_MAX,
-            outbox_rows_max: OUTBOX_ROWS_MAX,
-            receipt_bytes_max: RECEIPT_BYTES_MAX,
-            receipt_age_max_ms: queue.ttl_max_ms,
-            device_idle_max_ms: session.device_idle_max_ms,
-            texts_per_day_max: sms.per_day_max,
-            media_bytes_max: self.context.config.media.user_bytes_max,
-            messages_per_second: session.messages_per_second.into(),
-            bytes_per_second: session.bytes_per_second,
-        }
     }
 
     /// A proposal may take half of a client's request, so that the request can then be sent to another leader.
@@ -368,6 +352,29 @@ impl Replicas {
             timeout: self.context.request_timeout / 2,
             ..Bounds::default()
         }
+    }
+}
+
+/// The limits that a leader with these settings writes into its batches.
+#[must_use]
+pub fn limits(config: &Config) -> Limits {
+    let (queue, sms) = (&config.queue, &config.sms);
+    let session = &config.session;
+    Limits {
+        queue_entries_max: queue.entries_max,
+        queue_bytes_max: queue.bytes_max,
+        dedup_window_ms: queue.dedup_window_ms,
+        sender_ids_max: queue.sender_ids_max,
+        chains_max: CHAINS_MAX,
+        devices_max: DEVICES_MAX,
+        outbox_rows_max: OUTBOX_ROWS_MAX,
+        receipt_bytes_max: RECEIPT_BYTES_MAX,
+        receipt_age_max_ms: queue.ttl_max_ms,
+        device_idle_max_ms: session.device_idle_max_ms,
+        texts_per_day_max: sms.per_day_max,
+        media_bytes_max: config.media.user_bytes_max,
+        messages_per_second: session.messages_per_second.into(),
+        bytes_per_second: session.bytes_per_second,
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use roost_proto::peer::ReplicaStatus;
+use roost_proto::v1::Status;
 
 use super::clock::Time;
 use super::{Replica, Replicas};
@@ -11,6 +12,7 @@ use crate::metrics;
 use crate::metrics::Gauge;
 use crate::raft::{Role, State};
 use crate::shard::read::Reader;
+use crate::shard::{Effects, UserFill};
 use crate::types::ShardId;
 
 /// What each replica reports about its shard.
@@ -75,6 +77,49 @@ impl Replicas {
             for gauge in OF_REPLICA.iter().chain(&OF_LEADER) {
                 gauge.of(*shard).set(0.0);
             }
+        }
+    }
+}
+
+/// Counts what the batch of a leader has done.
+pub(super) fn count(effects: &Effects) {
+    metrics::FORGOTTEN_RECEIPTS
+        .handle()
+        .increment(effects.forgotten_receipts);
+    metrics::EVICTED_ENTRIES
+        .handle()
+        .increment(effects.evicted_entries);
+    metrics::DROPPED_COPIES
+        .handle()
+        .increment(effects.dropped_copies);
+    for fill in &effects.senders {
+        metrics::SENDER_IDS.handle().record(fill.ids as f64);
+        metrics::SENDER_CHAINS.handle().record(fill.chains as f64);
+        metrics::RECIPIENT_ENTRIES
+            .handle()
+            .record(fill.queue_entries as f64);
+        metrics::RECIPIENT_BYTES
+            .handle()
+            .record(fill.queue_bytes as f64);
+    }
+    for fill in &effects.users {
+        match *fill {
+            UserFill::ReadMarks(marks) => metrics::READ_MARKS.handle().record(marks as f64),
+            UserFill::ReadsAhead(marks) => metrics::READS_AHEAD.handle().record(marks as f64),
+            UserFill::DeliveredAhead(ranges) => {
+                metrics::DELIVERED_AHEAD.handle().record(ranges as f64);
+            }
+            UserFill::Devices(devices) => metrics::DEVICES.handle().record(devices as f64),
+        }
+    }
+    for (_, receipt) in &effects.receipts {
+        metrics::RECEIPTS
+            .of(receipt.status().as_str_name())
+            .increment(1);
+        if receipt.status() == Status::Expired {
+            let ranges = receipt.exactly.iter();
+            let expired = ranges.map(|range| range.last - range.first + 1);
+            metrics::EXPIRED_ENTRIES.handle().increment(expired.sum());
         }
     }
 }

@@ -175,6 +175,8 @@ impl Router {
         proposal: Proposal,
         within: Duration,
     ) -> Result<Outcome, Error> {
+        let active_level = self.context.placements.borrow().active_level;
+        proposal::check_level(&proposal, active_level).map_err(Error::Internal)?;
         let request = shard_request::Request::Propose(proposal);
         match self.request(shard, request, within).await? {
             shard_response::Response::Outcome(outcome) => Ok(outcome),

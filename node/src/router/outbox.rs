@@ -157,8 +157,12 @@ impl<'a> Pump<'a> {
     async fn step(&mut self, signalled: &Signal) -> Result<bool, Error> {
         let waiting = self.arrived - self.trimmed;
         if waiting >= TRIM_ROWS || (waiting > 0 && self.linger.is_over()) {
-            self.trim().await?;
-            return Ok(true);
+            if !self.replica.holds_outboxes() {
+                self.trim().await?;
+                return Ok(true);
+            }
+            // A backup needs the rows for a moment longer.
+            self.linger.restart();
         }
         if self.carry().await? {
             return Ok(true);

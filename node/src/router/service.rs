@@ -89,6 +89,13 @@ impl Service for PeerService {
                 let router = Arc::clone(&self.0);
                 answer(async move { router.recover(&request).await.map(Answer::Recover) }).boxed()
             }
+            Some(Ask::ReadFrozen(read)) => {
+                answer(async move { replicas.read_frozen(read).await.map(Answer::FrozenChunk) })
+                    .boxed()
+            }
+            Some(Ask::ReadChecksum(read)) => {
+                answer(async move { replicas.checksum(read).map(Answer::Checksum) }).boxed()
+            }
             Some(Ask::Attach(_)) | None => answer(async { Err(unknown_request()) }).boxed(),
         }
     }

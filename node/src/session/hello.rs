@@ -93,6 +93,7 @@ async fn welcome(
         ttl_max_ms: settings.queue.ttl_max_ms,
         epoch: Some(epoch),
         conversation_in_flight_max: settings.conversation_in_flight_max,
+        restorations: accounts.router.placement().restorations.clone(),
     };
     Ok(Login {
         identity,

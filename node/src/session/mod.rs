@@ -212,6 +212,11 @@ impl Sessions {
         })
     }
 
+    /// Changes the rates of all users.
+    pub fn set_rates(&self, settings: &config::Session) {
+        self.rates.set(settings);
+    }
+
     /// Tells the other nodes how many sessions there are, and sends some clients to them if there are too many. Never returns.
     pub async fn even_out(self: Arc<Self>) {
         /// The rates of [`balance`] are for a second.

@@ -13,6 +13,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -36,8 +37,8 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// The rates of all users of this node.
 pub(super) struct SendRates {
-    messages_per_second: u64,
-    bytes_per_second: u64,
+    messages_per_second: AtomicU64,
+    bytes_per_second: AtomicU64,
     router: Arc<Router>,
     users: Mutex<HashMap<UserId, Arc<UserRate>>>,
 }
@@ -78,17 +79,32 @@ pub(super) struct DeviceRate {
 impl SendRates {
     pub(super) fn new(settings: &config::Session, router: Arc<Router>) -> Self {
         Self {
-            messages_per_second: settings.messages_per_second.into(),
-            bytes_per_second: settings.bytes_per_second,
+            messages_per_second: AtomicU64::new(settings.messages_per_second.into()),
+            bytes_per_second: AtomicU64::new(settings.bytes_per_second),
             router,
             users: Mutex::default(),
         }
     }
 
+    /// Changes the rates, also for sessions that are open.
+    pub(super) fn set(&self, settings: &config::Session) {
+        let messages = settings.messages_per_second.into();
+        self.messages_per_second.store(messages, Relaxed);
+        self.bytes_per_second
+            .store(settings.bytes_per_second, Relaxed);
+    }
+
+    /// Messages and bytes in a second.
+    fn per_second(&self) -> (u64, u64) {
+        (
+            self.messages_per_second.load(Relaxed),
+            self.bytes_per_second.load(Relaxed),
+        )
+    }
+
     /// The rate of a device. `None`: it is not limited. The canary never is, because it sends to every shard.
     pub(super) fn of(&self, identity: &Identity) -> Option<DeviceRate> {
-        let is_off = self.messages_per_second == 0 && self.bytes_per_second == 0;
-        if is_off || identity.user.as_str().starts_with(CANARY) {
+        if self.per_second() == (0, 0) || identity.user.as_str().starts_with(CANARY) {
             return None;
         }
         let mut users = self.users.lock();
@@ -141,8 +157,8 @@ impl SendRates {
             0 => 0,
             _ => (amount * 1_000_000).div_ceil(per_second),
         };
-        let of_bytes = micros(body_bytes as u64, self.bytes_per_second);
-        Duration::from_micros(micros(1, self.messages_per_second).max(of_bytes))
+        let (messages, bytes) = self.per_second();
+        Duration::from_micros(micros(1, messages).max(micros(body_bytes as u64, bytes)))
     }
 
     /// Tells the leader of the user's shard what was sent through this node.

@@ -43,7 +43,7 @@ pub(super) struct Sends {
     /// the first time, which most sessions never reach.
     looks: Option<Box<Interval>>,
     /// Set by the first message: most sessions send nothing.
-    rate: Option<Option<DeviceRate>>,
+    rate: Option<DeviceRate>,
 }
 
 struct Conversation {
@@ -137,7 +137,10 @@ impl Sends {
         let SessionContext {
             rates, identity, ..
         } = &*self.context;
-        let Some(rate) = self.rate.get_or_insert_with(|| rates.of(identity)) else {
+        if self.rate.is_none() {
+            self.rate = rates.of(identity);
+        }
+        let Some(rate) = &self.rate else {
             return Ok(());
         };
         let has_other_devices = self.context.has_other_devices.load(Ordering::Relaxed);
@@ -156,7 +159,7 @@ impl Sends {
 
     /// As `Send.suspect_for_ms`: because of this session, or of another one of the user.
     fn suspect_for(&self) -> Duration {
-        let user = self.rate.as_ref().and_then(Option::as_ref);
+        let user = self.rate.as_ref();
         let user = user.map_or(Duration::ZERO, DeviceRate::suspect_for);
         user.max(self.context.suspect_for())
     }

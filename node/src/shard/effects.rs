@@ -35,6 +35,8 @@ pub struct Effects {
     pub users: Vec<UserFill>,
     /// Users with rows left to delete.
     pub trims: Vec<UserId>,
+    /// The state after this batch is to be compared with that of the other replicas. Every replica acts on this.
+    pub freezes: bool,
     /// The new cluster state, if it changed. Only the meta shard sets this.
     pub cluster: Option<ClusterState>,
 }

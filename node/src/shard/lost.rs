@@ -10,14 +10,18 @@ use roost_proto::v1::{Cursor, Range};
 pub const AHEAD: u64 = 1 << 32;
 
 /// The same for the devices of an account. Their numbers are shorter.
-const DEVICES_AHEAD: u32 = 1 << 20;
+const DEVICES_AHEAD: u32 = 1 << 16;
+
+/// The most leaps for which the numbers of devices have room.
+pub const LEAPS_MAX: u32 = u32::MAX / DEVICES_AHEAD - 1;
 
 /// Ranges that a user keeps. Beyond it the oldest is forgotten: then a watermark covers also the messages that were lost there.
 const RANGES_MAX: usize = 16;
 
 /// Lets the numbers of a user or a group continue ahead.
-pub(super) fn skip(user: &mut User) {
-    let (first, last) = (user.next_seq, user.next_seq + AHEAD - 1);
+pub(super) fn skip(user: &mut User, leaps: u32) {
+    let ahead = u64::from(leaps) * AHEAD;
+    let (first, last) = (user.next_seq, user.next_seq + ahead - 1);
     let marks = [
         &mut user.done_seq,
         &mut user.trimmed_seq,
@@ -36,21 +40,22 @@ pub(super) fn skip(user: &mut User) {
         user.lost.remove(0);
     }
     user.next_seq = last + 1;
-    user.next_device = user.next_device.saturating_add(DEVICES_AHEAD);
+    let devices = DEVICES_AHEAD.saturating_mul(leaps);
+    user.next_device = user.next_device.saturating_add(devices);
     // Of two gaps among the receipts only the later one is kept. Up to the earlier one, all receipts count as missing.
     user.forgotten_revision = user.forgotten_revision.max(user.lost_revision);
-    user.next_revision += AHEAD;
+    user.next_revision += ahead;
     user.lost_revision = user.next_revision - 1;
 }
 
 /// No account or group that was created before the last recovery had a higher first number.
 pub(super) fn first_number(sums: &Applied) -> u64 {
-    u64::from(sums.recoveries) * AHEAD
+    u64::from(sums.leaps) * AHEAD
 }
 
 /// As [`first_number`], for the devices of an account.
 pub(super) fn first_device(sums: &Applied) -> u32 {
-    sums.recoveries.saturating_mul(DEVICES_AHEAD)
+    sums.leaps.saturating_mul(DEVICES_AHEAD)
 }
 
 /// Whether a place was lost: no message is there now, or will be.
@@ -100,11 +105,11 @@ mod tests {
     #[test]
     fn skipped_seqs_have_no_rank() {
         let mut user = user(4);
-        skip(&mut user);
+        skip(&mut user, 1);
         let first = AHEAD + 4;
         assert_eq!(user.next_seq, first);
         user.next_seq += 2;
-        skip(&mut user);
+        skip(&mut user, 1);
         let second = first + 2 + AHEAD;
         let seqs = [1, 2, 3, first, first + 1, second, second + 1];
         for (before, seq) in seqs.into_iter().enumerate() {
@@ -118,7 +123,7 @@ mod tests {
     #[test]
     fn adjacent_ranges_are_one_and_old_ranges_are_forgotten() {
         let mut user = user(1);
-        (0..3).for_each(|_| skip(&mut user));
+        (0..3).for_each(|_| skip(&mut user, 1));
         assert_eq!(
             user.lost,
             [Range {
@@ -128,7 +133,7 @@ mod tests {
         );
         for _ in 0..2 * RANGES_MAX {
             user.next_seq += 1;
-            skip(&mut user);
+            skip(&mut user, 1);
         }
         assert_eq!(user.lost.len(), RANGES_MAX);
     }
@@ -136,7 +141,7 @@ mod tests {
     #[test]
     fn a_place_of_a_later_account_is_lost() {
         let mut user = user(3);
-        skip(&mut user);
+        skip(&mut user, 1);
         let place = |incarnation, seq| Cursor { incarnation, seq };
         let lost = [place(1, 3), place(1, AHEAD + 2), place(2, 1)];
         let not_lost = [place(1, 2), place(1, AHEAD + 3), place(0, 3)];

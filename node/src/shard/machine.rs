@@ -4,7 +4,7 @@ use roost_proto::storage::{Batch, Command, Outcome, command::Command as Kind};
 use roost_proto::v1::Code;
 
 use super::effects::Effects;
-use super::refusal::refused;
+use super::refusal::{done, refused};
 use super::step::Step;
 use super::txn::Txn;
 use super::{
@@ -25,12 +25,18 @@ pub trait Machine: Send + Sync + 'static {
     /// Only errors of the store. A refused command is an outcome, not an error.
     fn apply(&self, txn: &mut Txn<'_>, batch: &Batch) -> Result<BatchOutcome, Error>;
 
-    /// Lets numbers that others remember continue [`AHEAD`](super::AHEAD), before the state is served after a recovery. It begins
-    /// after the user `after`, ends after a bounded number of rows, and returns where the next call continues; `None` at the end.
+    /// Lets numbers that others remember continue `leaps` times [`AHEAD`](super::AHEAD), before the state is served after a recovery or a
+    /// restoration. It begins after the user `after`, ends after a bounded number of rows, and returns where the next call continues;
+    /// `None` at the end.
     ///
     /// # Errors
     /// Errors of the store, and damage to a row.
-    fn renumber(&self, txn: &mut Txn<'_>, after: Option<&str>) -> Result<Option<String>, Error>;
+    fn renumber(
+        &self,
+        txn: &mut Txn<'_>,
+        leaps: u32,
+        after: Option<&str>,
+    ) -> Result<Option<String>, Error>;
 
     /// Whether every node applies entries at once and acts on the effects. Otherwise only the leader does.
     fn is_watched_everywhere(&self) -> bool {
@@ -70,8 +76,13 @@ impl Machine for UserShard {
         Ok(BatchOutcome { outcomes, effects })
     }
 
-    fn renumber(&self, txn: &mut Txn<'_>, after: Option<&str>) -> Result<Option<String>, Error> {
-        renumber::step(txn, self.shards, after)
+    fn renumber(
+        &self,
+        txn: &mut Txn<'_>,
+        leaps: u32,
+        after: Option<&str>,
+    ) -> Result<Option<String>, Error> {
+        renumber::step(txn, self.shards, leaps, after)
     }
 }
 
@@ -121,7 +132,14 @@ fn dispatch(step: &mut Step<'_, '_>, command: &Command) -> Result<Outcome, Error
         Kind::ChangeMedia(change) => media::change(step, change),
         Kind::AddAppUser(add) => app_users::add(step, add),
         Kind::ChangeService(change) => services::change(step, change),
+        Kind::Compare(_) => {
+            step.effects.freezes = true;
+            Ok(done(false))
+        }
         Kind::Found(_)
+        | Kind::RaiseLevel(_)
+        | Kind::NoteBackup(_)
+        | Kind::ChangeAdminToken(_)
         | Kind::UpdateNode(_)
         | Kind::JoinNode(_)
         | Kind::SetStanding(_)

@@ -5,12 +5,15 @@
 //! has, its sender would be told that it is delivered, and another shard would drop a new row. So each number continues [`AHEAD`] of
 //! where it is. Queues keep their incarnation: cursors, ticks and edits of what is left stay valid.
 //!
+//! A restored backup is such a state, too. One backup can be restored several times, so each restoration makes more of these leaps than all
+//! before it (`backup/read.rs`).
+//!
 //! | number | who remembers it | after a recovery |
 //! |---|---|---|
 //! | `User.next_seq`: places in a queue or group | cursors of devices; senders; queues with messages of the group | continues ahead. The gap stands in `User.lost`: devices skip it, and each later watermark names it, so that senders take the messages there for expired |
 //! | `User.next_revision`: receipts | devices | continues ahead. Devices are told that receipts up to `User.lost_revision` are missing, and ask for the status of their messages |
 //! | `User.next_device` | devices; ids and chains of messages, in all shards | continues ahead |
-//! | `User.incarnation`, and the first numbers of accounts and groups | as above | those that are created later begin ahead (`Applied.recoveries`) |
+//! | `User.incarnation`, and the first numbers of accounts and groups | as above | those that are created later begin ahead (`Applied.leaps`) |
 //! | `GroupRow.next_member` | the shards of members | continues ahead. It is the upper part of a member's number; the lower part is a place in sets of [`group_ticks`](super::group_ticks) |
 //! | `OutboxHead.next_number` | `InboundMark` of the destination | continues ahead, for every destination |
 //! | `Applied.next_job` | workers that send text messages and wake devices | continues ahead |
@@ -40,11 +43,12 @@ const STEP_USERS_MAX: usize = 4096;
 pub(super) fn step(
     txn: &mut Txn<'_>,
     shards: u32,
+    leaps: u32,
     after: Option<&str>,
 ) -> Result<Option<String>, Error> {
     let home = txn.home();
     if after.is_none() {
-        shared(txn, shards)?;
+        shared(txn, shards, leaps)?;
     }
     let rows = txn.scan(keys::users(home, after)).take(STEP_USERS_MAX);
     let rows: Vec<_> = rows.collect::<Result<_, _>>()?;
@@ -55,11 +59,11 @@ pub(super) fn step(
             continue;
         };
         let mut user: User = value::decode("user", &key, row)?;
-        lost::skip(&mut user);
+        lost::skip(&mut user, leaps);
         txn.put_user(name, user);
         let group = Key::Group(home, name);
         if let Some(mut row) = txn.row::<GroupRow>(&group)? {
-            row.next_member += AHEAD;
+            row.next_member += u64::from(leaps) * AHEAD;
             txn.put_row(&group, &row);
         }
         last = Some(name.to_owned());
@@ -68,18 +72,18 @@ pub(super) fn step(
 }
 
 /// The numbers of the shard itself.
-fn shared(txn: &mut Txn<'_>, shards: u32) -> Result<(), Error> {
-    let home = txn.home();
+fn shared(txn: &mut Txn<'_>, shards: u32, leaps: u32) -> Result<(), Error> {
+    let (home, ahead) = (txn.home(), u64::from(leaps) * AHEAD);
     let key = Key::Applied(home);
     let mut sums: Applied = txn.hot(&key)?.unwrap_or_default();
-    sums.recoveries += 1;
-    sums.next_job += AHEAD;
+    sums.leaps += leaps;
+    sums.next_job += ahead;
     txn.put_hot(&key, sums);
     let outboxes = (0..shards).map(ShardId);
     for outbox in outboxes.flat_map(|shard| [shard, shard.copies()]) {
         let key = Key::OutboxHead(home, outbox);
         let mut head: OutboxHead = txn.hot(&key)?.unwrap_or_default();
-        head.next_number = head.next_number.max(1) + AHEAD;
+        head.next_number = head.next_number.max(1) + ahead;
         if head.rows == 0 {
             head.trimmed_number = head.next_number - 1;
         }

@@ -11,6 +11,7 @@ use crate::auth::ClusterSecret;
 use crate::storage::Error;
 use crate::storage::keys::{Home, Key};
 use crate::types::{DeviceId, ShardId, UserHash, UserId};
+use crate::versions;
 
 /// One day in milliseconds. Remembered ids are deleted by whole days.
 pub(super) const DAY_MS: u64 = 86_400_000;
@@ -21,7 +22,7 @@ pub(super) const CLOCK_AHEAD_MAX_MS: u64 = 5 * 60 * 1000;
 pub(super) struct Step<'t, 's> {
     pub(super) txn: &'t mut Txn<'s>,
     pub(super) limits: Limits,
-    /// Time and sums of the shard, written back at the end.
+    /// Time, feature level and sums of the shard, written back at the end.
     pub(super) sums: Applied,
     /// All effects but those in the sets below.
     pub(super) effects: Effects,
@@ -45,6 +46,7 @@ impl<'t, 's> Step<'t, 's> {
         let limits = batch.limits.unwrap_or_default();
         sums.time_ms = sums.time_ms.max(batch.time_ms);
         sums.ahead_ms = batch.ahead_ms;
+        sums.level = level_after(&sums, batch)?;
         let clients_now_ms = clients_time_ms(&sums, limits.dedup_window_ms);
         sums.first_id_day = sums
             .first_id_day
@@ -158,6 +160,26 @@ impl<'t, 's> Step<'t, 's> {
             self.effects.attach_again.push(user);
         }
     }
+}
+
+/// The feature level by which a batch writes rows. It never goes back, also if the batch is from a leader that does not know yet that
+/// the cluster's level has risen.
+///
+/// # Errors
+/// This program does not understand the level: a snapshot has brought newer rows, whose fields it would drop.
+pub(crate) fn level_after(sums: &Applied, batch: &Batch) -> Result<u32, Error> {
+    let (level, known) = (
+        sums.level.max(batch.feature_level),
+        versions::feature_level(),
+    );
+    if level <= known {
+        return Ok(level);
+    }
+    Err(Error::UnknownFormat {
+        what: "the state of a shard",
+        version: level,
+        known,
+    })
 }
 
 /// How far the time that clients are told is behind shard time, when shard time is `ahead_ms` ahead of the nodes'

@@ -17,6 +17,8 @@ export class Refusal extends Error {
     message: string,
     /** How long to wait before the next attempt. 0: no hint. */
     readonly retryAfterMs: number,
+    /** The same call may succeed later. This also holds for a code that only a newer server knows. */
+    readonly isRetryable = false,
   ) {
     super(message)
   }
@@ -75,6 +77,6 @@ async function inTime(address: string, init?: RequestInit): Promise<Response> {
 function refusalOf(error: unknown): unknown {
   if (!(error instanceof ConnectError)) return error
   const [refused] = error.findDetails(ErrorSchema)
-  if (!refused) return new Refusal(Code.UNAVAILABLE, error.rawMessage, 0)
-  return new Refusal(refused.code, refused.message, Number(refused.retryAfterMs))
+  if (!refused) return new Refusal(Code.UNAVAILABLE, error.rawMessage, 0, true)
+  return new Refusal(refused.code, refused.message, Number(refused.retryAfterMs), refused.retryable)
 }

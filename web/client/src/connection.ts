@@ -9,6 +9,7 @@ import { toBinary } from '@bufbuild/protobuf'
 import { decoded, outgoing } from './core/body.js'
 import { takeEntries } from './core/inbox.js'
 import { answered, stamp } from './core/outbox.js'
+import { sendable, takeWelcome } from './core/restoration.js'
 import { covers, type Cursor, type Effect, fromWire, type Login, type Outgoing, Session } from './core/session.js'
 import type { Account, Chat, Store } from './core/store.js'
 import { takeReceipts } from './core/ticks.js'
@@ -34,8 +35,8 @@ export interface ConnectionOptions {
   /** Tells this page and the others. */
   tell: (told: Told) => void
   onOpened: (welcome: Welcome) => void
-  /** Entries are stored. They may have files. */
-  onEntries: () => void
+  /** There may be new files to load or to upload. */
+  onFiles: () => void
 }
 
 export class Connection {
@@ -50,8 +51,8 @@ export class Connection {
   readonly #woken = new Set<string>()
   /** The chats whose read mark waits for an acknowledgement. */
   readonly #unmarked = new Set<string>()
-  /** The order of the last read mark that was sent, for each chat. */
-  readonly #marked = new Map<string, number>()
+  /** The last read mark that was sent, for each chat. */
+  readonly #marked = new Map<string, Cursor>()
   #state: 'opening' | 'open' | 'ended' = 'opening'
   #hasFailed = false
   #work: Promise<void> = Promise.resolve()
@@ -134,10 +135,11 @@ export class Connection {
   }
 
   #open(welcome: Welcome): void {
-    const { store, onOpened } = this.#options
+    const { store, onOpened, onFiles } = this.#options
     this.#state = 'open'
     this.#acknowledged = welcome.cursor && fromWire(welcome.cursor)
     this.#enqueue(async () => {
+      if (await store.write((rows) => takeWelcome(rows, this.#options.login.user, welcome))) onFiles()
       await this.#sendWaiting()
       for (const chat of await store.read((rows) => rows.scan('chats'))) await this.#markRead(chat)
     })
@@ -152,8 +154,9 @@ export class Connection {
 
   /** Gives the session what is new in the outbox, of one chat or of all. */
   async #sendWaiting(chat?: string): Promise<void> {
+    const { store, login } = this.#options
     const range = chat === undefined ? {} : { first: [chat], last: [chat, Infinity] }
-    const waiting = await this.#options.store.read((rows) => rows.scan('outbox', range))
+    const waiting = await store.read((rows) => sendable(rows, login.user, range))
     const fresh = waiting.filter(({ id }) => !this.#sent.has(id))
     for (const { id } of fresh) this.#sent.add(id)
     this.#perform(this.#session.send(fresh.map(outgoing), Date.now()))
@@ -166,17 +169,20 @@ export class Connection {
   }
 
   async #takeAnswer(message: Outgoing, answer: SendAnswer): Promise<void> {
-    await this.#options.store.write((rows) => answered(rows, message, answer))
+    await this.#options.store.write((rows) => answered(rows, message, answer, this.#session.serverTimeMs(Date.now())))
     this.#sent.delete(message.id)
     this.#changed([message.to])
+    // Later messages may have waited for the new place.
+    if (message.isRepeated) this.wake(message.to)
   }
 
   async #takeEntries(entries: Entries): Promise<void> {
-    const { store, login, onEntries } = this.#options
-    const { cursor, chats } = await store.write((rows) => takeEntries(rows, login, entries, Date.now()))
+    const { store, login, onFiles } = this.#options
+    const { cursor, chats, unmarked } = await store.write((rows) => takeEntries(rows, login, entries, Date.now()))
+    for (const chat of unmarked) this.#unmarked.add(chat)
     this.#perform([this.#session.acknowledge(cursor)])
     this.#changed(chats)
-    onEntries()
+    onFiles()
   }
 
   async #takeReceipts(frame: Receipts): Promise<void> {
@@ -191,9 +197,10 @@ export class Connection {
     if (!chat?.lastFrom) return
     const { id, lastFrom, isReadTo = 0, unread, isAsking } = chat
     this.#unmarked.delete(id)
-    if (unread > 0 || isAsking || lastFrom.order <= Math.max(isReadTo, this.#marked.get(id) ?? 0)) return
+    const marked = this.#marked.get(id)
+    if (unread > 0 || isAsking || lastFrom.order <= isReadTo || (marked && covers(marked, lastFrom.at))) return
     if (!this.#acknowledged || !covers(this.#acknowledged, lastFrom.at)) return void this.#unmarked.add(id)
-    this.#marked.set(id, lastFrom.order)
+    this.#marked.set(id, lastFrom.at)
     this.#perform([this.#session.markRead(id, lastFrom.at, lastFrom.place)])
   }
 

@@ -28,7 +28,7 @@ export interface FilesOptions {
   lost: AbortSignal
   /** Changes the store if this page still owns the session. */
   write: <Result>(work: (rows: Writer) => Promise<Result>) => Promise<Result>
-  /** A message of this chat can be sent. */
+  /** An upload has ended, so a message of this chat may be ready to be sent. */
   onReady: (chat: string) => void
 }
 
@@ -98,14 +98,15 @@ export class Files {
   }
 
   async #move(transfer: Transfer): Promise<void> {
-    const { write } = this.#options
+    const { write, onReady } = this.#options
     const { is, chat, order } = transfer
     if (is === 'upload' || is === 'load') {
       const moving = is === 'upload' ? this.#upload(transfer) : this.#load(transfer)
-      return moving.catch((error) => {
+      await moving.catch((error) => {
         if (!isFinal(error, is)) throw error
         return write((rows) => failed(rows, transfer, error.code))
       })
+      return is === 'upload' ? onReady(chat) : undefined
     }
     const [path, method] = is === 'release' ? [`${pathOf(transfer)}/release`, 'POST'] : [pathOf(transfer), 'DELETE']
     await this.#ask(path, { method }).catch((error) => {
@@ -115,7 +116,7 @@ export class Files {
   }
 
   async #upload(transfer: Transfer): Promise<void> {
-    const { store, write, onReady } = this.#options
+    const { store, write } = this.#options
     const stored = await store.read((rows) => rows.get('files', [transfer.chat, transfer.order]))
     if (!stored) return write((rows) => failed(rows, transfer, Code.INVALID))
     const content = stored.content
@@ -144,7 +145,6 @@ export class Files {
     }
     const place = id
     await write((rows) => uploaded(rows, transfer, place, digest))
-    onReady(transfer.chat)
   }
 
   /** How much of an upload the server has. Nothing if it has forgotten the upload. */

@@ -113,7 +113,7 @@ export class Link {
       login: { ...account, cursor, epoch: this.#epoch },
       tell,
       onOpened: (welcome) => this.#opened(welcome),
-      onEntries: () => void this.#files.wake(),
+      onFiles: () => void this.#files.wake(),
     })
     return this.#connection.ended
   }

@@ -54,7 +54,7 @@ async function answer(id: string, seq?: number): Promise<void> {
   await store.write(async (rows) => {
     const queued = (await rows.scan('outbox')).find((queued) => queued.id === id)
     assert.ok(queued)
-    await answered(rows, queued, create(SendAnswerSchema, fields))
+    await answered(rows, queued, create(SendAnswerSchema, fields), 1_000)
   })
 }
 

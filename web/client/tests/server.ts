@@ -6,7 +6,7 @@ import 'fake-indexeddb/auto'
 import { create, fromBinary, type MessageInitShape, toBinary } from '@bufbuild/protobuf'
 import { type Options, Roost } from '../src/client.js'
 import { keep, type Store } from '../src/core/store.js'
-import { type ClientFrame, ClientFrameSchema, Kind, ServerFrameSchema } from '../src/gen/roost/v1/messaging_pb.js'
+import { type ClientFrame, ClientFrameSchema, Kind, ServerFrameSchema, WelcomeSchema } from '../src/gen/roost/v1/messaging_pb.js'
 import { openIndexedDb } from '../src/indexeddb.js'
 import { soleOwner } from '../src/owner.js'
 
@@ -74,11 +74,11 @@ export class Server {
   }
 
   /** The next session, with its hello. */
-  async welcome(serverTimeMs = 9_000_000n) {
+  async welcome(serverTimeMs = 9_000_000n, fields: MessageInitShape<typeof WelcomeSchema> = {}) {
     const socket = await this.sockets.next()
     socket.onopen?.()
     const hello = await socket.heard.next()
-    socket.say({ case: 'welcome', value: { serverTimeMs, cursor: place(0n), inFlightMax: 100, bodyBytesMax: 10 } })
+    socket.say({ case: 'welcome', value: create(WelcomeSchema, { serverTimeMs, cursor: place(0n), inFlightMax: 100, bodyBytesMax: 10, ...fields } as object) })
     return Object.assign(socket, { hello: hello.case === 'hello' ? hello.value : undefined })
   }
 }

@@ -1,27 +1,32 @@
 //! The API for administrators: gRPC, with the admin token.
 
+mod access;
+mod accounts;
+mod backup;
 mod nodes;
 mod recovery;
+mod status;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{Stream, StreamExt as _};
+use futures::stream::BoxStream;
+use futures::{StreamExt as _, TryFutureExt as _};
 use roost_proto::admin::admin_server::Admin;
+use roost_proto::admin::read_backup_request::Part;
 use roost_proto::admin::{
-    Account, AddDeviceRequest, AddDeviceResponse, ChangeServiceRequest, ChangeServiceResponse,
-    Device, ExportAccountRequest, ExportedRow, ListAccountsRequest, Node, PauseMovesRequest,
-    PauseMovesResponse, Queues, RecoverShardRequest, RecoverShardResponse, RemoveAccountRequest,
-    RemoveAccountResponse, RemoveDeviceRequest, RemoveDeviceResponse, Replica, SetStandingRequest,
-    SetStandingResponse, Shard, StatusRequest, StatusResponse, SuspendAccountRequest,
+    Account, AddDeviceRequest, AddDeviceResponse, BackupChunk, BeginBackupRequest,
+    ChangeServiceRequest, ChangeServiceResponse, ChangeTokenRequest, ChangeTokenResponse, Cut,
+    ExportAccountRequest, ExportedRow, FinishBackupRequest, FinishBackupResponse,
+    FinishUpgradeRequest, FinishUpgradeResponse, ListAccountsRequest, PauseMovesRequest,
+    PauseMovesResponse, ReadBackupRequest, RecoverShardRequest, RecoverShardResponse,
+    RemoveAccountRequest, RemoveAccountResponse, RemoveDeviceRequest, RemoveDeviceResponse,
+    SetStandingRequest, SetStandingResponse, StatusRequest, StatusResponse, SuspendAccountRequest,
     SuspendAccountResponse, UnlockAccountRequest, UnlockAccountResponse,
 };
-use roost_proto::peer::{
-    self, ExportUser, ListUsers, UserSummary, request, response, shard_request, shard_response,
-};
+use roost_proto::peer;
 use roost_proto::storage::service_change::Change;
 use roost_proto::storage::{self, Outcome, command, outcome};
 use roost_proto::v1::Code;
@@ -30,15 +35,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::status_of;
-use crate::auth::{self, DeviceKey};
-use crate::context::Placement;
+use crate::admin_log::{Action, AdminLog};
+use crate::auth::{AdminToken, DeviceKey};
 use crate::controller::newcomers::change;
-use crate::controller::planning::Survey;
 use crate::gate::Gate;
-use crate::listener::Connection;
-use crate::peer::Lane;
 use crate::router::{Router, refusal};
 use crate::services::check_url;
+use crate::telemetry::Throttle;
 use crate::types::{NodeId, ShardId, UserId, check_device_name};
 
 /// Time limit for a shard to answer an operator's request. The client waits a little longer, so that it hears the reason.
@@ -49,35 +52,36 @@ const STATUS_WITHIN: Duration = Duration::from_secs(2);
 const PAGE: u32 = 200;
 /// Rows of an export that wait to be sent. A row may hold a message of the largest size.
 const EXPORT_ROWS_MAX: usize = 16;
+/// How long a command waits for its line in the log. An operator needs the commands most when a disk hangs.
+const LOG_WITHIN: Duration = Duration::from_millis(500);
+
+/// What each node has said of itself; `None` if it is silent.
+type Answers = BTreeMap<NodeId, Option<peer::StatusResponse>>;
+
+type Answered<T> = BoxStream<'static, Result<T, Status>>;
 
 /// The admin service.
 pub struct AdminService {
     gate: Arc<Gate>,
+    log: Arc<AdminLog>,
+    refusals: Throttle,
 }
 
 impl AdminService {
     /// Refuses requests until the node has joined its cluster.
     #[must_use]
     pub fn new(gate: Arc<Gate>) -> Self {
-        Self { gate }
+        Self {
+            log: Arc::new(AdminLog::new(&gate.context.config.data_dir)),
+            refusals: Throttle::new(),
+            gate,
+        }
     }
 
-    fn check<T>(&self, request: Request<T>) -> Result<T, Status> {
-        let connection = Connection::of(request.extensions());
-        connection.has_asked();
-        let authorization = request
-            .metadata()
-            .get("authorization")
-            .and_then(|value| value.to_str().ok());
-        if auth::admin_is_welcome(authorization, &self.router()?.placement().admin_token_hash) {
-            connection.has_logged_in();
-            Ok(request.into_inner())
-        } else {
-            Err(status_of(&refusal::last(
-                Code::Unauthenticated,
-                "the admin token is missing or wrong; see --admin-token",
-            )))
-        }
+    /// Proposes a command to the meta shard.
+    async fn change_cluster(&self, command: command::Command) -> Result<(), Status> {
+        let changed = change(self.router()?, command, WITHIN).await;
+        changed.map_err(|error| status_of(&error))
     }
 
     fn router(&self) -> Result<&Arc<Router>, Status> {
@@ -93,12 +97,21 @@ impl AdminService {
             .map_err(|error| status_of(&refusal::from_router(&error)))
     }
 
-    /// Proposes a command that only has to be done.
-    async fn change(&self, user: &UserId, command: command::Command) -> Result<(), Status> {
-        match self.propose(user, command).await?.outcome {
-            Some(outcome::Outcome::Done(_)) => Ok(()),
-            other => Err(refused(other)),
-        }
+    /// Proposes and logs a command that only has to be done.
+    async fn change(
+        &self,
+        action: Action,
+        user: &UserId,
+        name: &str,
+        command: command::Command,
+    ) -> Result<(), Status> {
+        let change = async {
+            match self.propose(user, command).await?.outcome {
+                Some(outcome::Outcome::Done(_)) => Ok(()),
+                other => Err(refused(other)),
+            }
+        };
+        self.logged(action, user, name, change).await
     }
 }
 
@@ -108,10 +121,12 @@ impl Admin for AdminService {
         &self,
         request: Request<AddDeviceRequest>,
     ) -> Result<Response<AddDeviceResponse>, Status> {
-        let request = self.check(request)?;
+        let request = self.check(request).await?;
         let user = parse_user(&request.user)?;
         check_device_name(&request.name).map_err(invalid)?;
         let key = DeviceKey::parse(&request.key).map_err(invalid)?;
+        self.note(Action::AddDevice, Some(&user), &request.name)
+            .await;
         let command = command::Command::AddDevice(storage::AddDevice {
             user: request.user,
             name: request.name,
@@ -131,15 +146,21 @@ impl Admin for AdminService {
         &self,
         request: Request<RemoveDeviceRequest>,
     ) -> Result<Response<RemoveDeviceResponse>, Status> {
-        let request = self.check(request)?;
+        let request = self.check(request).await?;
         let user = parse_user(&request.user)?;
+        check_device_name(&request.name).map_err(invalid)?;
         let command = storage::RemoveDevice {
             user: request.user,
-            name: request.name,
+            name: request.name.clone(),
             by_device: 0,
         };
-        self.change(&user, command::Command::RemoveDevice(command))
-            .await?;
+        self.change(
+            Action::RemoveDevice,
+            &user,
+            &request.name,
+            command::Command::RemoveDevice(command),
+        )
+        .await?;
         Ok(Response::new(RemoveDeviceResponse {}))
     }
 
@@ -147,14 +168,19 @@ impl Admin for AdminService {
         &self,
         request: Request<RemoveAccountRequest>,
     ) -> Result<Response<RemoveAccountResponse>, Status> {
-        let user = parse_user(&self.check(request)?.user)?;
+        let user = parse_user(&self.check(request).await?.user)?;
         let command = storage::RemoveAccount {
             user: user.to_string(),
             by_device: 0,
             ..storage::RemoveAccount::default()
         };
-        self.change(&user, command::Command::RemoveAccount(command))
-            .await?;
+        self.change(
+            Action::RemoveAccount,
+            &user,
+            "",
+            command::Command::RemoveAccount(command),
+        )
+        .await?;
         Ok(Response::new(RemoveAccountResponse {}))
     }
 
@@ -162,13 +188,18 @@ impl Admin for AdminService {
         &self,
         request: Request<SuspendAccountRequest>,
     ) -> Result<Response<SuspendAccountResponse>, Status> {
-        let request = self.check(request)?;
+        let request = self.check(request).await?;
         let user = parse_user(&request.user)?;
+        let action = if request.suspended {
+            Action::Suspend
+        } else {
+            Action::Resume
+        };
         let command = storage::Suspend {
             user: request.user,
             suspended: request.suspended,
         };
-        self.change(&user, command::Command::Suspend(command))
+        self.change(action, &user, "", command::Command::Suspend(command))
             .await?;
         Ok(Response::new(SuspendAccountResponse {}))
     }
@@ -177,13 +208,18 @@ impl Admin for AdminService {
         &self,
         request: Request<UnlockAccountRequest>,
     ) -> Result<Response<UnlockAccountResponse>, Status> {
-        let user = parse_user(&self.check(request)?.user)?;
+        let user = parse_user(&self.check(request).await?.user)?;
         let command = storage::SetLock {
             user: user.to_string(),
             ..storage::SetLock::default()
         };
-        self.change(&user, command::Command::SetLock(command))
-            .await?;
+        self.change(
+            Action::Unlock,
+            &user,
+            "",
+            command::Command::SetLock(command),
+        )
+        .await?;
         Ok(Response::new(UnlockAccountResponse {}))
     }
 
@@ -191,125 +227,94 @@ impl Admin for AdminService {
         &self,
         request: Request<ChangeServiceRequest>,
     ) -> Result<Response<ChangeServiceResponse>, Status> {
-        let request = self.check(request)?;
+        let request = self.check(request).await?;
         let user = parse_user(&request.user)?;
         let sessions = self.gate.sessions().map_err(|error| status_of(&error))?;
         if let Some(change) = request.change {
-            match &change.change {
-                Some(Change::Grant(token)) => check_device_name(&token.name).map_err(invalid)?,
+            let (action, name) = match &change.change {
+                Some(Change::Grant(token)) => {
+                    check_device_name(&token.name).map_err(invalid)?;
+                    (Action::GrantToken, token.name.as_str())
+                }
+                Some(Change::Revoke(name)) => {
+                    check_device_name(name).map_err(invalid)?;
+                    (Action::RevokeToken, name.as_str())
+                }
                 Some(Change::Webhook(webhook)) if !webhook.url.is_empty() => {
                     check_url(&self.gate.context.config.app, &webhook.url).map_err(invalid)?;
+                    (Action::SetWebhook, "")
                 }
-                _ => {}
-            }
-            let changed = sessions.accounts.change_service(&user, change).await;
-            changed.map_err(|error| status_of(&error))?;
+                _ => (Action::SetWebhook, ""),
+            };
+            let changed = sessions.accounts.change_service(&user, change.clone());
+            let changed = changed.map_err(|error| status_of(&error));
+            self.logged(action, &user, name, changed).await?;
         }
         let service = sessions.accounts.service(&user).await;
         Ok(Response::new(service.map_err(|error| status_of(&error))?))
     }
 
-    type ExportAccountStream = Pin<Box<dyn Stream<Item = Result<ExportedRow, Status>> + Send>>;
+    type ExportAccountStream = Answered<ExportedRow>;
 
     async fn export_account(
         &self,
         request: Request<ExportAccountRequest>,
     ) -> Result<Response<Self::ExportAccountStream>, Status> {
-        let user = parse_user(&self.check(request)?.user)?;
+        let (request, permit) = self.check_for_stream(request).await?;
+        let user = parse_user(&request.user)?;
+        self.note(Action::ExportAccount, Some(&user), "").await;
         let (rows, stream) = mpsc::channel(EXPORT_ROWS_MAX);
         let router = Arc::clone(self.router()?);
         tokio::spawn(async move {
-            if let Err(status) = export(&router, &user, &rows).await {
+            if let Err(status) = accounts::export(&router, &user, &rows).await {
                 // If the receiver has gone, the error is not needed either.
                 drop(rows.send(Err(status)).await);
             }
         });
-        Ok(Response::new(ReceiverStream::new(stream).boxed()))
+        Ok(permit.guard(ReceiverStream::new(stream)))
     }
 
-    type ListAccountsStream = Pin<Box<dyn Stream<Item = Result<Account, Status>> + Send>>;
+    type ListAccountsStream = Answered<Account>;
 
     async fn list_accounts(
         &self,
         request: Request<ListAccountsRequest>,
     ) -> Result<Response<Self::ListAccountsStream>, Status> {
-        self.check(request)?;
+        let (_, permit) = self.check_for_stream(request).await?;
+        self.note(Action::ListAccounts, None, "").await;
         let (accounts, stream) = mpsc::channel(PAGE as usize);
         let router = Arc::clone(self.router()?);
         tokio::spawn(async move {
             for shard in router.placement().user_shards() {
-                if let Err(status) = list_shard(&router, shard, &accounts).await {
+                if let Err(status) = accounts::list_shard(&router, shard, &accounts).await {
                     // If the receiver has gone, the error is not needed either.
                     drop(accounts.send(Err(status)).await);
                     return;
                 }
             }
         });
-        Ok(Response::new(ReceiverStream::new(stream).boxed()))
+        Ok(permit.guard(ReceiverStream::new(stream)))
     }
 
     async fn status(
         &self,
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
-        self.check(request)?;
-        let router = self.router()?;
-        // Without a majority of the meta shard, the status shows what this node knows.
-        let newest = router.refresh_placement(STATUS_WITHIN).await;
-        let placement = newest.unwrap_or_else(|_| router.placement());
-        let asked = placement.nodes().keys().map(|node| async {
-            let ask = peer::Request {
-                request: Some(request::Request::Status(peer::StatusRequest {})),
-            };
-            let answer = router.peers.call(*node, Lane::Control, STATUS_WITHIN, ask);
-            match answer.await.map(|answer| answer.response) {
-                Ok(Some(response::Response::Status(status))) => (*node, Some(status)),
-                _ => (*node, None),
-            }
-        });
-        let answers: BTreeMap<NodeId, Option<peer::StatusResponse>> =
-            futures::future::join_all(asked).await.into_iter().collect();
-        let survey = Survey::new(router);
-        let nodes = placement.nodes().iter().map(|(id, node)| Node {
-            id: id.to_string(),
-            name: node.name.clone(),
-            address: node.client_address.clone(),
-            ready: answers[id].as_ref().is_some_and(|status| status.ready),
-            feature_level_min: node.feature_level_min,
-            feature_level: node.feature_level,
-            load: answers[id].as_ref().and_then(|status| status.load),
-            zone: node.zone.clone(),
-            standing: placement.standing(*id).unwrap_or_default().into(),
-            obstacle: nodes::obstacle(&placement, &survey, *id).unwrap_or_default(),
-            waits_for: nodes::waits_for(&placement, &answers, *id),
-        });
-        let mut nodes: Vec<Node> = nodes.collect();
-        nodes.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(Response::new(StatusResponse {
-            cluster_id: placement.cluster_id.clone(),
-            epoch: placement.epoch,
-            nodes,
-            shards: placement
-                .all_shards()
-                .map(|shard| shard_status(&placement, shard, &answers))
-                .collect(),
-            queues: Some(queues(&answers)),
-            warnings: answers
-                .into_values()
-                .flatten()
-                .flat_map(|status| status.warnings)
-                .collect(),
-            moves: placement.moves().to_vec(),
-            moves_paused: placement.moves_paused,
-            recoveries: placement.recoveries.clone(),
-        }))
+        self.check(request).await?;
+        Ok(Response::new(status::of(self.router()?).await))
     }
 
     async fn set_standing(
         &self,
         request: Request<SetStandingRequest>,
     ) -> Result<Response<SetStandingResponse>, Status> {
-        let request = self.check(request)?;
+        let request = self.check(request).await?;
+        // Other text may be anything, also a phone number.
+        let is_node = nodes::named(&self.router()?.placement(), &request.node).is_ok();
+        if is_node && !request.dry_run {
+            let what = format!("{} {}", request.node, request.standing().as_str_name());
+            self.note(Action::SetStanding, None, &what).await;
+        }
         let answer = nodes::set_standing(self.router()?, &request).await?;
         Ok(Response::new(answer))
     }
@@ -318,7 +323,15 @@ impl Admin for AdminService {
         &self,
         request: Request<RecoverShardRequest>,
     ) -> Result<Response<RecoverShardResponse>, Status> {
-        let request = self.check(request)?;
+        let request = self.check(request).await?;
+        if !request.dry_run {
+            self.note(
+                Action::RecoverShard,
+                None,
+                &ShardId(request.shard).to_string(),
+            )
+            .await;
+        }
         let answer = recovery::recover(self.router()?, &request).await?;
         Ok(Response::new(answer))
     }
@@ -327,141 +340,101 @@ impl Admin for AdminService {
         &self,
         request: Request<PauseMovesRequest>,
     ) -> Result<Response<PauseMovesResponse>, Status> {
-        let PauseMovesRequest { paused } = self.check(request)?;
+        let PauseMovesRequest { paused } = self.check(request).await?;
+        let action = if paused {
+            Action::PauseMoves
+        } else {
+            Action::ResumeMoves
+        };
+        self.note(action, None, "").await;
         let pause = command::Command::PauseMoves(storage::PauseMoves { paused });
-        let changed = change(self.router()?, pause, WITHIN).await;
-        changed.map_err(|error| status_of(&error))?;
+        self.change_cluster(pause).await?;
         Ok(Response::new(PauseMovesResponse {}))
     }
-}
 
-type Answers = BTreeMap<NodeId, Option<peer::StatusResponse>>;
+    async fn finish_upgrade(
+        &self,
+        request: Request<FinishUpgradeRequest>,
+    ) -> Result<Response<FinishUpgradeResponse>, Status> {
+        self.check(request).await?;
+        self.note(Action::FinishUpgrade, None, "").await;
+        let placement = self.router()?.refresh_placement(STATUS_WITHIN).await;
+        let placement = placement.map_err(|error| status_of(&refusal::from_router(&error)))?;
+        let level = match placement.levels().min() {
+            Some(level) if level > placement.active_level => level,
+            // If there is a higher one, the meta shard names the nodes that are behind.
+            _ => placement.levels().fold(placement.active_level, u32::max),
+        };
+        let raise = storage::RaiseLevel {
+            level,
+            waits: false,
+        };
+        self.change_cluster(command::Command::RaiseLevel(raise))
+            .await?;
+        Ok(Response::new(FinishUpgradeResponse {
+            active_level: level,
+        }))
+    }
 
-fn leaders(answers: &Answers) -> impl Iterator<Item = (NodeId, &peer::ReplicaStatus)> {
-    answers.iter().flat_map(|(node, status)| {
-        let replicas = status.iter().flat_map(|status| &status.replicas);
-        replicas
-            .filter(|replica| replica.leader)
-            .map(move |replica| (*node, replica))
-    })
-}
+    async fn change_token(
+        &self,
+        request: Request<ChangeTokenRequest>,
+    ) -> Result<Response<ChangeTokenResponse>, Status> {
+        let router = self.router()?;
+        let old_hash = router.placement().admin_token_hash.clone().into();
+        self.check(request).await?;
+        self.note(Action::ChangeAdminToken, None, "").await;
+        let token = AdminToken::from_random(rand::random()).reveal();
+        let change = storage::ChangeAdminToken { old_hash, token };
+        self.change_cluster(command::Command::ChangeAdminToken(change))
+            .await?;
+        // Without an answer, this node learns of the change within seconds, as all others do.
+        drop(router.refresh_placement(LOG_WITHIN).await);
+        Ok(Response::new(ChangeTokenResponse {}))
+    }
 
-fn shard_status(placement: &Placement, shard: ShardId, answers: &Answers) -> Shard {
-    // After a partition two replicas may claim to lead. The one with the higher term is right.
-    let leader = leaders(answers)
-        .filter(|(_, replica)| replica.shard == shard.0)
-        .max_by_key(|(_, replica)| replica.term);
-    let last_log = leader.map_or(0, |(_, replica)| replica.last_log);
-    let replicas = placement.replicas(shard).iter().map(|(id, node)| {
-        let known = answers
-            .get(node)
-            .and_then(Option::as_ref)
-            .and_then(|status| {
-                status
-                    .replicas
-                    .iter()
-                    .find(|replica| replica.replica == id.0)
+    async fn begin_backup(
+        &self,
+        request: Request<BeginBackupRequest>,
+    ) -> Result<Response<Cut>, Status> {
+        self.check(request).await?;
+        self.note(Action::Backup, None, "").await;
+        let cut = backup::cut(self.router()?).await;
+        Ok(Response::new(cut.map_err(|error| status_of(&error))?))
+    }
+
+    type ReadBackupStream = Answered<BackupChunk>;
+
+    async fn read_backup(
+        &self,
+        request: Request<ReadBackupRequest>,
+    ) -> Result<Response<Self::ReadBackupStream>, Status> {
+        let (request, permit) = self.check_for_stream(request).await?;
+        let router = Arc::clone(self.router()?);
+        let chunks = match (request.part, self.gate.media()) {
+            (Some(Part::Shard(shard)), _) => backup::shard(router, &shard),
+            (Some(Part::File(file)), Some(media)) => {
+                backup::file(router, Arc::clone(media), &file).await
+            }
+            _ => return Err(invalid("the request names no part")),
+        };
+        let chunks = chunks
+            .map_err(|error| status_of(&error))?
+            .map(|chunk| match chunk {
+                Ok(bytes) => Ok(BackupChunk { bytes }),
+                Err(error) => Err(status_of(&error)),
             });
-        Replica {
-            node: node.to_string(),
-            role: known.map_or_else(|| "unreachable".to_owned(), |replica| replica.role.clone()),
-            lag_entries: known.map_or(last_log, |replica| last_log.saturating_sub(replica.applied)),
-            replica: id.0,
-            snapshot_bytes: known.and_then(|replica| replica.snapshot_bytes),
-        }
-    });
-    Shard {
-        id: shard.0,
-        leader: leader.map(|(node, _)| node.to_string()).unwrap_or_default(),
-        term: leader.map_or(0, |(_, replica)| replica.term),
-        time_ahead_ms: leader.map_or(0, |(_, replica)| replica.time_ahead_ms),
-        replicas: replicas.collect(),
+        Ok(permit.guard(chunks))
     }
-}
 
-fn queues(answers: &Answers) -> Queues {
-    let mut queues = Queues::default();
-    for (_, replica) in leaders(answers) {
-        queues.entries += replica.queued_entries;
-        queues.bytes += replica.queued_bytes;
-        queues.oldest_ms = queues.oldest_ms.max(replica.oldest_ms);
-    }
-    queues
-}
-
-async fn list_shard(
-    router: &Router,
-    shard: ShardId,
-    accounts: &mpsc::Sender<Result<Account, Status>>,
-) -> Result<(), Status> {
-    let mut after = String::new();
-    loop {
-        let request = shard_request::Request::ListUsers(ListUsers {
-            after: after.clone(),
-            limit: PAGE,
-        });
-        let answer = router
-            .request(shard, request, WITHIN)
-            .await
-            .map_err(|error| status_of(&refusal::from_router(&error)))?;
-        let shard_response::Response::Users(page) = answer else {
-            return Err(mismatch());
-        };
-        for user in page.users {
-            if accounts.send(Ok(account(user))).await.is_err() {
-                return Ok(());
-            }
-        }
-        if !page.more {
-            return Ok(());
-        }
-        after = page.last;
-    }
-}
-
-/// Sends all rows of a user, page by page.
-async fn export(
-    router: &Router,
-    user: &UserId,
-    rows: &mpsc::Sender<Result<ExportedRow, Status>>,
-) -> Result<(), Status> {
-    let mut from = bytes::Bytes::new();
-    loop {
-        let request = shard_request::Request::ExportUser(ExportUser {
-            user: user.to_string(),
-            from,
-        });
-        let answer = router.request(router.shard_of(user), request, WITHIN).await;
-        let answer = answer.map_err(|error| status_of(&refusal::from_router(&error)))?;
-        let shard_response::Response::Export(page) = answer else {
-            return Err(mismatch());
-        };
-        for row in page.rows {
-            if rows.send(Ok(row)).await.is_err() {
-                return Ok(());
-            }
-        }
-        if page.next.is_empty() {
-            return Ok(());
-        }
-        from = page.next;
-    }
-}
-
-fn account(user: UserSummary) -> Account {
-    Account {
-        user: user.user,
-        queued_entries: user.entries,
-        queued_bytes: user.bytes,
-        devices: user
-            .devices
-            .into_iter()
-            .map(|device| Device {
-                device: device.device,
-                name: device.name,
-                cursor: device.cursor,
-            })
-            .collect(),
+    async fn finish_backup(
+        &self,
+        request: Request<FinishBackupRequest>,
+    ) -> Result<Response<FinishBackupResponse>, Status> {
+        let backup_ms = self.check(request).await?.time_ms;
+        let note = command::Command::NoteBackup(storage::NoteBackup { backup_ms });
+        self.change_cluster(note).await?;
+        Ok(Response::new(FinishBackupResponse {}))
     }
 }
 

@@ -3,6 +3,7 @@
 use roost_proto::storage::*;
 
 use super::Author;
+use crate::auth::AdminToken;
 use crate::types::NodeId;
 
 impl Author<'_> {
@@ -14,6 +15,7 @@ impl Author<'_> {
             } else {
                 number.to_string()
             },
+            feature_level: u32::from(self.byte() % 4),
             ..node(number)
         }
     }
@@ -65,6 +67,20 @@ impl Author<'_> {
         PreferLeader {
             shard: self.shard(),
             replica: self.replica(),
+        }
+    }
+
+    pub(super) fn raise_level(&mut self) -> RaiseLevel {
+        RaiseLevel {
+            level: u32::from(self.byte() % 3),
+            waits: self.flag(),
+        }
+    }
+
+    pub(super) fn change_admin_token(&mut self) -> ChangeAdminToken {
+        ChangeAdminToken {
+            old_hash: self.rare_hash(),
+            token: AdminToken::from_random([self.byte(); 32]).reveal(),
         }
     }
 

@@ -464,6 +464,12 @@ impl Author<'_> {
             Kind::PauseMoves(_) => Kind::PauseMoves(PauseMoves {
                 paused: self.flag(),
             }),
+            Kind::Compare(Compare {}) => Kind::Compare(Compare {}),
+            Kind::RaiseLevel(_) => Kind::RaiseLevel(self.raise_level()),
+            Kind::NoteBackup(_) => Kind::NoteBackup(NoteBackup {
+                backup_ms: self.now_ms,
+            }),
+            Kind::ChangeAdminToken(_) => Kind::ChangeAdminToken(self.change_admin_token()),
         }
     }
 }

@@ -30,7 +30,7 @@ use roost_proto::storage::{ClusterState, KeptIdentity, NodeRecord, Plan, StoreAg
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::{identity, local};
+use super::{admin_token, identity, local};
 use crate::auth::{AdminToken, SECRET_BYTES};
 use crate::cluster;
 use crate::context::{NodeContext, Placement};
@@ -95,7 +95,7 @@ impl Founding {
                 );
             }
         }
-        let path = data_dir.join(ADMIN_TOKEN_FILE);
+        let path = admin_token::path(data_dir);
         let admin_token = match plan {
             Some(_) => {
                 Some(AdminToken::read(&path).context("the admin token of this node's cluster")?)
@@ -269,7 +269,7 @@ impl Founding {
     /// Draws the admin token of a new cluster. If a crash came after the token was written and before the plan was, the
     /// file holds a token that no cluster uses yet, and that token is taken.
     fn draw_admin_token(&self) -> anyhow::Result<AdminToken> {
-        let path = self.context.config.data_dir.join(ADMIN_TOKEN_FILE);
+        let path = admin_token::path(&self.context.config.data_dir);
         if path.exists() {
             Ok(AdminToken::read(&path)?)
         } else {
@@ -278,11 +278,12 @@ impl Founding {
     }
 
     fn new_plan(&self, nodes: Vec<NodeRecord>, token: &AdminToken) -> anyhow::Result<Plan> {
+        let (shards, copies) = self.context.config.cluster.founding();
         let plan = cluster::plan(
             uuid::Uuid::from_bytes(rand::random()).to_string(),
             nodes,
-            self.context.config.cluster.shards,
-            self.context.config.cluster.replication_factor,
+            shards,
+            copies,
             token.hash().as_bytes().to_vec().into(),
         )?;
         let secret = rand::random::<[u8; SECRET_BYTES]>().to_vec().into();
@@ -299,10 +300,11 @@ impl Founding {
         token: AdminToken,
     ) -> anyhow::Result<()> {
         let (store, data_dir) = (&self.context.store, &self.context.config.data_dir);
-        let path = data_dir.join(ADMIN_TOKEN_FILE);
+        let path = admin_token::path(data_dir);
         if !path.exists() {
             token.write_new(&path)?;
-        } else if AdminToken::read(&path)?.hash() != token.hash() {
+        } else if self.kept.is_none() && AdminToken::read(&path)?.hash() != token.hash() {
+            // A node that has lost only its store may have missed a change of the token, and learns of it later.
             bail!(
                 "{} is of another cluster; remove it if that cluster no longer exists",
                 path.display()
@@ -338,9 +340,15 @@ impl Founding {
     }
 }
 
-/// Takes over the newest state of the cluster that is on this node's disk.
+/// Takes over the newest state of the cluster that is on this node's disk, if this program and its settings fit it.
 fn recall(context: &NodeContext, plan: &Plan) -> anyhow::Result<()> {
     let placement = Placement::from_state(&newest(context, plan)?)?;
+    let checked = context.check_level(placement.active_level);
+    checked.map_err(anyhow::Error::msg)?;
+    context
+        .config
+        .cluster
+        .check_fixed(placement.shards, placement.copies)?;
     context.placements.send_replace(Arc::new(placement));
     Ok(())
 }
@@ -389,6 +397,7 @@ impl Doorkeeper for Founding {
 
     /// Only a node of the cluster gets the admin token.
     fn introduce(&self, node: NodeId, asker: Introduction) -> Introduction {
+        let theirs = round::settings_of(&asker);
         let mut introduction = self.introduction();
         introduction.plan = self.plan.borrow().clone();
         let record = asker.node.unwrap_or_default();
@@ -401,6 +410,8 @@ impl Doorkeeper for Founding {
             introduction.remembered = self.remembered_of(node, &record);
             self.note(node, record.peer_address);
             if let Some(token) = &*self.admin_token.lock() {
+                let changed = self.context.placement().admin_token.clone();
+                let token = changed.as_ref().unwrap_or(token);
                 introduction.admin_token = token.reveal();
                 let is_older = asker.epoch == 0 || asker.epoch < introduction.epoch;
                 introduction.cluster = is_older.then(|| self.newest_cluster()).flatten();
@@ -408,11 +419,15 @@ impl Doorkeeper for Founding {
         } else if self.context.placement().has_left(node) {
             introduction.has_left = true;
         } else if introduction.plan.is_some() && asker.cluster_id.is_empty() {
-            introduction.waits_for = self.context.newcomers.ask(node, record);
+            // A node with other settings ends when it reads the plan, and must not become a member.
+            let placement = self.context.placement();
+            if theirs
+                .check_fixed(placement.shards, placement.copies)
+                .is_ok()
+            {
+                introduction.waits_for = self.context.newcomers.ask(node, record);
+            }
         }
         introduction
     }
 }
-
-/// The admin token's file in a data directory.
-const ADMIN_TOKEN_FILE: &str = "admin.token";

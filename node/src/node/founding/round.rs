@@ -8,7 +8,7 @@ use roost_proto::storage::{ClusterState, NodeRecord, Plan};
 
 use crate::auth::AdminToken;
 use crate::peer::grpc::FoundingError;
-use crate::versions;
+use crate::{config, versions};
 
 /// The decision after one round.
 pub(super) enum Round {
@@ -106,6 +106,7 @@ fn join(mine: &Introduction, address: &str, answer: &Introduction) -> anyhow::Re
         );
     }
     check_member(answer)?;
+    settings_of(mine).check_fixed(plan.shards, plan.replication_factor)?;
     match &answer.cluster {
         Some(cluster) => Ok(Round::Join(Box::new(Joined {
             token: AdminToken::parse(&answer.admin_token)?,
@@ -143,7 +144,7 @@ fn check_founder(mine: &Introduction, answer: Option<&Introduction>) -> Result<(
             answer.cluster_id
         ));
     }
-    let settings = |of: &Introduction| (of.shards, of.replication_factor, of.initial_nodes.clone());
+    let settings = |of: &Introduction| (settings_of(of).founding(), of.initial_nodes.clone());
     if settings(answer) == settings(mine) {
         Ok(())
     } else {
@@ -151,6 +152,15 @@ fn check_founder(mine: &Introduction, answer: Option<&Introduction>) -> Result<(
             "has other settings in [cluster]: shards, replication_factor and initial_nodes must be the same on all"
                 .to_owned(),
         )
+    }
+}
+
+/// The settings of a node that are fixed when a cluster is created.
+pub(super) fn settings_of(node: &Introduction) -> config::Cluster {
+    config::Cluster {
+        shards: node.shards,
+        replication_factor: node.replication_factor,
+        ..config::Cluster::default()
     }
 }
 

@@ -116,7 +116,7 @@ async fn a_founder_with_an_empty_disk_joins_the_cluster_that_looks_for_it() {
 async fn a_node_that_knows_only_past_nodes_learns_of_the_present_ones() {
     let (away, past, present) = (Node::start(), Node::start(), Node::start());
     let plan = away.founding.wait().await.unwrap();
-    let token = || AdminToken::read(&away.founding.context.config.data_dir.join(ADMIN_TOKEN_FILE));
+    let token = || AdminToken::read(&admin_token::path(&away.founding.context.config.data_dir));
     let context = &away.founding.context;
     context.learn(&state(&plan, 1, &[&away, &past])).unwrap();
     let newest = state(&plan, 7, &[&away, &present]);

@@ -72,7 +72,7 @@ fn plan(me: NodeId) -> Plan {
     let record = |id: NodeId| NodeRecord {
         id: id.to_string(),
         name: id.to_string(),
-        ..NodeRecord::default()
+        ..crate::versions::announced(NodeRecord::default())
     };
     let nodes = ids.map(record).to_vec();
     let hash = token().hash().as_bytes().to_vec().into();

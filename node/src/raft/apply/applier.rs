@@ -121,26 +121,32 @@ impl Applier {
 
     /// Applies the deferred entries. After an error the group must end.
     pub(crate) fn catch_up(&mut self) -> Result<Vec<Outcomes>, Error> {
-        match self.gathered.take() {
-            entries if entries.is_empty() => Ok(Vec::new()),
-            entries => self.apply(entries),
+        let (mut entries, mut outcomes) = (self.gathered.take().into_iter(), Vec::new());
+        while entries.len() > 0 {
+            self.apply(&mut entries, &mut outcomes)?;
         }
+        Ok(outcomes)
     }
 
-    fn apply(&mut self, entries: Vec<Entry>) -> Result<Vec<Outcomes>, Error> {
+    /// Applies entries in one write: all of them, or those up to one after which the state is frozen for a comparison.
+    fn apply(
+        &mut self,
+        entries: &mut impl Iterator<Item = Entry>,
+        outcomes: &mut Vec<Outcomes>,
+    ) -> Result<(), Error> {
         let view = self.states.view();
         // The cache stays empty if anything below fails.
         let known = self.replace_known(KnownRows::default());
         let mut txn = Txn::with_known(view.store().as_ref(), view.home(), known);
         let mut progress = self.progress.clone();
-        let mut outcomes = Vec::new();
-        let mut effects = Vec::new();
-        for entry in entries {
+        let (mut effects, mut freezes) = (Vec::new(), false);
+        while !freezes && let Some(entry) = entries.next() {
             let is_acted_on = self.acts_on(&entry);
             outcomes.push(match entry.payload {
                 Payload::Blank => Outcomes::default(),
                 Payload::Normal(BatchBytes(bytes)) => {
                     let applied = self.machine.apply(&mut txn, &decode(bytes)?)?;
+                    freezes = applied.effects.freezes;
                     if is_acted_on {
                         effects.push(applied.effects);
                     }
@@ -162,14 +168,16 @@ impl Applier {
         let (mut ops, known) = txn.finish();
         ops.push(progress_row(view.home(), &progress));
         self.states.write(Batch(ops))?;
+        if freezes {
+            self.states.freeze_for_comparison()?;
+        }
         self.replace_known(known);
         self.progress = progress;
         effects
             .into_iter()
             .for_each(|effects: Effects| (self.effects)(effects));
         drop(view);
-        self.states.sweep()?;
-        Ok(outcomes)
+        self.states.sweep()
     }
 
     fn replace_known(&mut self, rows: KnownRows) -> KnownRows {
@@ -222,7 +230,7 @@ fn decode(bytes: bytes::Bytes) -> Result<Commands, Error> {
         Err(Error::UnknownFormat {
             what: "a command in the log",
             version: batch.feature_level,
-            known: versions::FEATURE_LEVEL,
+            known: versions::feature_level(),
         })
     }
 }

@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use parking_lot::{Mutex, RwLock};
 use roost_proto::storage::{LocalReplica, ReplicaState};
 
-use super::super::types::Progress;
 use super::super::types::codec::read_sealed;
+use super::super::types::{FrozenState, Progress};
 use crate::storage::keys::{Home, Key, home_range, replica_state_range};
 use crate::storage::{Batch, Column, Error, Read, Store, value};
 use crate::types::{ReplicaId, ShardId};
@@ -48,6 +48,8 @@ pub(crate) struct States {
     next_generation: AtomicU32,
     /// Whether the group may still write. Locked during each write.
     open: Mutex<bool>,
+    /// The state after the newest entry that asks for a comparison, until it is taken.
+    compared: Mutex<Option<FrozenState>>,
 }
 
 impl States {
@@ -83,6 +85,7 @@ impl States {
             replaced: Mutex::default(),
             next_generation: AtomicU32::new(home.generation + 1),
             open: Mutex::new(true),
+            compared: Mutex::default(),
         })
     }
 
@@ -111,6 +114,7 @@ impl States {
     /// Refuses all later writes.
     pub(crate) fn close(&self) {
         *self.open.lock() = false;
+        self.take_compared();
     }
 
     pub(crate) fn view(&self) -> View {
@@ -130,16 +134,29 @@ impl States {
     }
 
     /// A frozen view of the store, with the location and the progress of the state in it.
-    pub(crate) fn freeze(&self) -> Result<(Arc<dyn Read>, Home, Progress), Error> {
+    pub(crate) fn freeze(&self) -> Result<FrozenState, Error> {
         loop {
             let home = self.home();
-            let frozen = self.store.freeze();
+            let view = self.store.freeze();
             // An install may have switched the generation in between, and the view may no longer contain the old one.
             if home == self.home() {
-                let progress = read_progress(frozen.as_ref(), home)?;
-                return Ok((frozen, home, progress));
+                let progress = read_progress(view.as_ref(), home)?;
+                return Ok(FrozenState {
+                    view,
+                    home,
+                    progress,
+                });
             }
         }
+    }
+
+    pub(crate) fn freeze_for_comparison(&self) -> Result<(), Error> {
+        *self.compared.lock() = Some(self.freeze()?);
+        Ok(())
+    }
+
+    pub(crate) fn take_compared(&self) -> Option<FrozenState> {
+        self.compared.lock().take()
     }
 
     /// A new, unused generation.

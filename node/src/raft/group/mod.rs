@@ -40,7 +40,7 @@ use super::election::{Candidate, Voter};
 use super::error::{FoundError, ProposeError, ReadError, failure};
 use super::log::{Collector, LogStore};
 use super::replication::{Contact, Follower, Local, Remotes};
-use super::snapshot::{Receiving, SnapshotLimits, SnapshotReceiver};
+use super::snapshot::{Export, Receiving, SnapshotLimits, SnapshotReceiver};
 use super::timing::Timing;
 use super::types::{BatchBytes, Payload, Raft};
 use crate::peer::Peers;
@@ -305,6 +305,22 @@ impl RaftGroup {
     #[must_use]
     pub fn view(&self) -> View {
         self.states.view()
+    }
+
+    /// Freezes the applied state.
+    ///
+    /// # Errors
+    /// Errors of the store, and damage to the state.
+    pub fn export(&self) -> Result<Export, storage::Error> {
+        let frozen = self.states.freeze()?;
+        Ok(Export::new(frozen, self.timing.snapshot_life))
+    }
+
+    /// The state as it was after the newest entry with a `Compare` command, once. Call it regularly: the state is frozen until then.
+    #[must_use]
+    pub fn take_compared(&self) -> Option<Export> {
+        let frozen = self.states.take_compared()?;
+        Some(Export::new(frozen, self.timing.snapshot_life))
     }
 
     /// The current state of this group, and a way to wait for changes.

@@ -42,8 +42,8 @@ pub(crate) struct Chunk {
 /// The count and checksum of all rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Total {
-    rows: u64,
-    checksum: u32,
+    pub rows: u64,
+    pub checksum: u32,
 }
 
 /// The receiver's answer to a chunk.
@@ -61,14 +61,10 @@ pub(crate) enum ChunkAnswer {
 
 /// A snapshot of the current state.
 pub(crate) fn current(states: &States) -> Result<Snapshot, Error> {
-    let (view, home, progress) = states.freeze()?;
+    let frozen = states.freeze()?;
     Ok(Snapshot {
-        meta: meta(&progress),
-        snapshot: Box::new(SnapshotData::Frozen(FrozenState {
-            view,
-            home,
-            progress,
-        })),
+        meta: meta(&frozen.progress),
+        snapshot: Box::new(SnapshotData::Frozen(frozen)),
     })
 }
 
@@ -118,6 +114,11 @@ impl ChunkReader {
 
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// The count and checksum of the rows so far.
+    pub(crate) fn total(&self) -> Total {
+        self.total
     }
 
     /// The next chunk; `None` after the last.
@@ -281,7 +282,7 @@ fn home_bytes(home: Home) -> usize {
     home_range(home).start.len()
 }
 
-fn refuse(detail: &str) -> Error {
+pub(crate) fn refuse(detail: &str) -> Error {
     Error::Corrupt {
         what: "snapshot",
         detail: detail.to_owned(),

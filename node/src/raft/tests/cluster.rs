@@ -67,6 +67,7 @@ impl Machine for Counter {
     fn renumber(
         &self,
         _: &mut Txn<'_>,
+        _: u32,
         _: Option<&str>,
     ) -> Result<Option<String>, crate::storage::Error> {
         Ok(None)

@@ -227,7 +227,10 @@ impl Shard {
         let mut after = None;
         loop {
             let mut txn = Txn::new(&self.store, HOME);
-            after = self.machine.renumber(&mut txn, after.as_deref()).unwrap();
+            after = self
+                .machine
+                .renumber(&mut txn, 1, after.as_deref())
+                .unwrap();
             let writes = Writes(txn.into_ops());
             self.store.write(writes).unwrap();
             if after.is_none() {

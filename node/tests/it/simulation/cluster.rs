@@ -280,6 +280,16 @@ impl Cluster {
             .flip_bit(Column::State, key);
     }
 
+    /// Gives a node's replica of a shard a row that no command has written, with a right checksum. Returns the replica.
+    pub(super) fn invent_row(&self, number: usize, shard: ShardId, user: &str) -> Arc<Replica> {
+        let router = self.router(number).expect("it runs");
+        let replica = router.replicas.get(shard).expect("every node has one");
+        let (view, mut batch) = (replica.view(), roost::storage::Batch::default());
+        batch.put_row(&Key::Block(view.home(), user, user), &());
+        view.store().write(batch).expect("the disk works");
+        replica
+    }
+
     /// Moves a node's wall clock.
     pub(super) fn move_clock(&self, number: usize, by_ms: i64) {
         let nodes = self.nodes.borrow();
@@ -348,6 +358,7 @@ impl Cluster {
         let context = Arc::new(NodeContext {
             me: id,
             record: record(id),
+            reloaded: watch::Sender::new(Arc::new(config.clone())),
             config,
             request_timeout: REQUEST_TIMEOUT,
             store,

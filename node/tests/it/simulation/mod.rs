@@ -19,6 +19,7 @@ pub(crate) mod child;
 mod circle;
 mod client;
 mod cluster;
+mod compared;
 mod counted;
 mod counters;
 mod disk;

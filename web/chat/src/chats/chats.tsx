@@ -105,6 +105,7 @@ function Entry({ chat, isCurrent, typing }: { chat: ChatEntry; isCurrent: boolea
 function Preview({ message }: { message: MessageEntry }): ReactNode {
   const { content, isMine, sent, chat, author } = message
   if (isEvent(content)) return <EventPreview message={message} />
+  if (content.is === 'unknown') return words.unknownKind
   if (content.is === 'deleted' || content.is === 'withdrawn') return content.is === 'deleted' && content.isByMe ? words.youDeleted : words.deleted
   return (
     <>

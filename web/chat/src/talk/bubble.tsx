@@ -142,6 +142,13 @@ function Body({ message, isLate, children }: { message: MessageEntry; isLate: bo
           {children}
         </p>
       )
+    case 'unknown':
+      return (
+        <p className="gone">
+          {words.unknownKind}
+          {children}
+        </p>
+      )
     case 'file':
       return (
         <FileBody message={message} isLate={isLate}>

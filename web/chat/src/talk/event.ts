@@ -19,7 +19,7 @@ export function useEventText(message: MessageEntry): string | undefined {
 }
 
 async function eventText(roost: Roost, { content }: MessageEntry): Promise<string> {
-  if (content.is === 'gap') return words.gap
+  if (content.is === 'gap') return content.isLoss ? words.loss : words.gap
   if (content.is === 'account') return words.accountChanges[content.change.is](content.change.device)
   if (content.is !== 'change') return ''
   const me = roost.account?.user

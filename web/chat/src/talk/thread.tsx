@@ -158,12 +158,13 @@ function AuthorFace({ id }: { id: string }): ReactNode {
 }
 
 function Event({ message }: { message: MessageEntry }): ReactNode {
-  const isGap = message.content.is === 'gap'
+  const { content } = message
+  const isGap = content.is === 'gap'
   return (
     <p className={isGap ? 'gap' : 'event'} data-order={message.order} tabIndex={-1}>
       <span>
         {useEventText(message)}
-        {isGap && <small>{words.gapHint}</small>}
+        {isGap && <small>{content.isLoss ? words.lossHint : words.gapHint}</small>}
       </span>
     </p>
   )

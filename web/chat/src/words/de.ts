@@ -104,6 +104,7 @@ export const de: Words = {
   read: 'Gelesen',
   edited: 'bearbeitet',
   deleted: 'Diese Nachricht wurde gelöscht',
+  unknownKind: 'Diese Version kann diese Nachricht nicht anzeigen',
   youDeleted: 'Du hast diese Nachricht gelöscht',
   react: 'Reagieren',
   forward: 'Weiterleiten',
@@ -161,6 +162,8 @@ export const de: Words = {
   roostChatHint: 'Wenn eine Änderung hier nicht von dir war, entferne das Gerät in den Einstellungen und schalte die Registrierungssperre ein.',
   gap: 'Einige Nachrichten haben dieses Gerät nicht erreicht',
   gapHint: 'Es war zu lange weg, oder das Postfach war voll. Deine anderen Geräte haben sie vielleicht.',
+  loss: 'Vielleicht fehlen einige Nachrichten',
+  lossHint: 'Der Server ist auf einen älteren Stand zurückgegangen. Verlorene Nachrichten können noch ankommen.',
   accountChanges: {
     'device-added': (device) => `Das Gerät „${device}“ wurde hinzugefügt`,
     'device-removed': (device) => `Das Gerät „${device}“ wurde entfernt`,

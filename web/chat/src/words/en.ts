@@ -105,6 +105,7 @@ export const en = {
   read: 'Read',
   edited: 'edited',
   deleted: 'This message was deleted',
+  unknownKind: 'This version cannot show this message',
   youDeleted: 'You deleted this message',
   react: 'React',
   forward: 'Forward',
@@ -162,6 +163,8 @@ export const en = {
   roostChatHint: 'If a change here was not yours, remove the device in the settings, and turn on the registration lock.',
   gap: 'Some messages did not reach this device',
   gapHint: 'It was away too long, or the mailbox was full. Your other devices may have them.',
+  loss: 'Some messages may be missing',
+  lossHint: 'The server has gone back to an older state. Lost messages may still arrive.',
   accountChanges: {
     'device-added': (device: string) => `The device “${device}” was added`,
     'device-removed': (device: string) => `The device “${device}” was removed`,

@@ -37,9 +37,11 @@ export function contentOf({ kind, body, from, isWithdrawn }: Envelope): Content 
       if (file) return { is: 'file', file: infoOf(file, from), text: file.text }
       return text ? { is: 'text', text } : undefined
     }
-    // Data is for programs, and a newer client may send kinds that this one does not know.
-    default:
+    // Data is for programs.
+    case Kind.DATA:
       return undefined
+    default:
+      return { is: 'unknown' }
   }
 }
 

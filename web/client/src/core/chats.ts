@@ -16,11 +16,9 @@ export async function chatOf(rows: Reader, id: string, nowMs: number): Promise<C
 }
 
 /** The key of the next message of a chat: microseconds, so that several tabs can write at once. */
-export async function nextOrder(rows: Reader, chat: Chat, nowMs: number): Promise<number> {
-  // Reactions, edits and deletions are no messages of the chat.
-  const [queued] = await rows.scan('outbox', { first: [chat.id], last: [chat.id, Infinity], isBackwards: true, limit: 1 })
+export function nextOrder(chat: Chat, nowMs: number): number {
   // The messages that the chat names may have been removed.
-  const taken = [chat.last, chat.lastFrom?.order, chat.answeredTo, queued?.order]
+  const taken = [chat.last, chat.lastFrom?.order, chat.answeredTo, chat.lastRevision]
   return Math.max(nowMs * 1000, ...taken.map((order) => (order ?? 0) + 1))
 }
 

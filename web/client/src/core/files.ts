@@ -15,11 +15,22 @@ const LOADED_BYTES_MAX = 16 << 20
 export function expect(rows: Writer, { chat, order, content }: Message): void {
   if (content.is !== 'file') return
   const { file } = content
-  if (isPicture(file) && !file.isGone && file.bytes <= LOADED_BYTES_MAX) load(rows, chat, order, file)
+  if (isPicture(file) && !file.isHere && !file.isGone && file.bytes <= LOADED_BYTES_MAX) load(rows, chat, order, file)
 }
 
 export function load(rows: Writer, chat: string, order: number, { owner, id }: FileInfo): void {
   rows.put('transfers', { chat, order, is: 'load', owner, id })
+}
+
+/** A message has come a second time, with the id of a new upload. Returns the content that the stored message gets. */
+export async function renewed(rows: Writer, { chat, order, content }: Message, again: Content): Promise<Content> {
+  if (content.is !== 'file' || again.is !== 'file' || again.file.id === content.file.id) return content
+  const { owner, id, isGone } = again.file
+  if (isGone) return content
+  const file = { ...content.file, id, isGone }
+  if (file.isHere) rows.put('transfers', { chat, order, is: 'release', owner, id })
+  else if (await rows.get('transfers', [chat, order])) load(rows, chat, order, file)
+  return { ...content, file }
 }
 
 /** The upload has a place on the server. Returns false if the message was deleted meanwhile. */
@@ -37,7 +48,7 @@ export async function uploaded(rows: Writer, transfer: Transfer, id: string, dig
   if (message?.content.is !== 'file') return
   const content: Content = { ...message.content, file: { ...message.content.file, id, digest } }
   rows.put('messages', { ...message, content })
-  rows.put('outbox', { order, id: message.id, to: chat, about, ...bodyOf(content) })
+  rows.put('outbox', { ...(await rows.get('outbox', [chat, order])), order, id: message.id, to: chat, about, ...bodyOf(content) })
   rows.delete('transfers', [chat, order])
 }
 
@@ -56,6 +67,8 @@ export async function failed(rows: Writer, transfer: Transfer, code: number): Pr
   const message = await current(rows, transfer)
   if (message?.content.is !== 'file') return
   rows.delete('transfers', [transfer.chat, transfer.order])
+  // After a restoration, a message whose second upload fails is sent without its file.
+  if (transfer.is === 'upload' && (await rows.get('outbox', [transfer.chat, transfer.order]))) return
   const { file } = message.content
   if (transfer.is === 'upload') rows.put('messages', { ...message, sent: { is: 'refused', code } })
   else rows.put('messages', { ...message, content: { ...message.content, file: { ...file, isGone: true } } })
@@ -74,8 +87,8 @@ export async function drop(rows: Writer, { chat, order, content }: Message): Pro
   }
 }
 
-/** The message of a transfer, unless it was deleted. */
-async function current(rows: Writer, { chat, order, is }: Transfer): Promise<Message | undefined> {
+/** The message of a transfer, unless it was deleted or has another file by now. */
+async function current(rows: Writer, { chat, order, is, id }: Transfer): Promise<Message | undefined> {
   const transfer = await rows.get('transfers', [chat, order])
-  return transfer?.is === is ? rows.get('messages', [chat, order]) : undefined
+  return transfer?.is === is && (is !== 'load' || transfer.id === id) ? rows.get('messages', [chat, order]) : undefined
 }

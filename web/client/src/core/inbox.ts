@@ -18,7 +18,7 @@ import {
 } from '../gen/roost/v1/messaging_pb.js'
 import { contentOf, decoded } from './body.js'
 import { chatOf, newest, nextOrder, putPlace, quoted, refer, referred } from './chats.js'
-import { expect } from './files.js'
+import { expect, renewed } from './files.js'
 import { covers, type Cursor, fromWire } from './session.js'
 import {
   type About,
@@ -28,6 +28,7 @@ import {
   type Content,
   isGroup,
   keep,
+  KEYS,
   type Message,
   ROOST_CHAT,
   value,
@@ -37,10 +38,21 @@ import { sentOf } from './ticks.js'
 
 /** A notice about a message follows it at once, so the message is among the last ones. A notice about a reaction finds none. */
 const NOTICED_MESSAGES_MAX = 2_000
+/** A skipped range of more seqs is the leap after a recovery or a restoration. */
+const LEAP_SEQS_MIN = 2n ** 31n
 
-/** Stores entries of the queue with the new cursor. Returns the cursor, and the chats that have changed. */
-export async function takeEntries(rows: Writer, account: Account, frame: Entries, nowMs: number): Promise<{ cursor: Cursor; chats: string[] }> {
+export interface Intake {
+  cursor: Cursor
+  /** The chats that have changed. */
+  chats: string[]
+  /** The chats that need their read mark again, because messages have come a second time. */
+  unmarked: Set<string>
+}
+
+/** Stores entries of the queue with the new cursor. */
+export async function takeEntries(rows: Writer, account: Account, frame: Entries, nowMs: number): Promise<Intake> {
   const chats: string[] = []
+  const unmarked = new Set<string>()
   const incarnation = Number(frame.incarnation)
   const stored = await value(rows, 'cursor')
   const before = stored?.incarnation === incarnation ? stored : undefined
@@ -48,14 +60,14 @@ export async function takeEntries(rows: Writer, account: Account, frame: Entries
   for (const { seq, envelope } of frame.entries) {
     if (seq <= last) continue
     last = Number(seq)
-    const chat = envelope && (await new Arrival(rows, account, envelope, { incarnation, seq: last }, nowMs).store())
+    const chat = envelope && (await new Arrival(rows, account, envelope, { incarnation, seq: last }, nowMs, unmarked).store())
     if (chat) chats.push(chat)
   }
   for (const range of frame.skipped) last = Math.max(last, Number(range.last))
-  if (hasGap(frame, before?.seq ?? 0)) chats.push(await showGap(rows, nowMs))
+  for (const gap of gapsOf(frame, before?.seq ?? 0)) chats.push(await showGap(rows, gap.last - gap.first >= LEAP_SEQS_MIN, nowMs))
   const cursor = { incarnation, seq: last }
   keep(rows, 'cursor', cursor)
-  return { cursor, chats }
+  return { cursor, chats, unmarked }
 }
 
 /** Stores what the server knows about this user and another person. */
@@ -77,6 +89,7 @@ class Arrival {
     private readonly envelope: Envelope,
     private readonly at: Cursor,
     private readonly nowMs: number,
+    private readonly unmarked: Set<string>,
   ) {
     this.#isMine = envelope.from === account.user
     // The sender chooses the time.
@@ -110,7 +123,11 @@ class Arrival {
     const { rows, envelope, at } = this
     const chat = await chatOf(rows, id, this.nowMs)
     const place = envelope.place ? fromWire(envelope.place) : at
-    const message: Message = { ...(await this.#shown(chat, envelope.from, content)), isMine: this.#isMine, place, at }
+    const origin = { sentAtMs: Number(envelope.sentAtMs), chat: id, author: envelope.from, device: envelope.device, id: envelope.id }
+    const known = await rows.get('origins', KEYS.origins.map((name) => origin[name]))
+    if (known) return this.#move(chat, known.order, content, place)
+    const message: Message = { ...this.#shown(chat, envelope.from, content), isMine: this.#isMine, place, at }
+    rows.put('origins', { ...origin, order: message.order })
     if (about?.relation === Relation.REPLY) {
       const earlier = await referred(rows, id, this.account.user, about)
       message.reply = earlier ? quoted(earlier) : { author: about.author, text: '' }
@@ -127,6 +144,27 @@ class Arrival {
     show(rows, chat, message)
     await putPlace(rows, message, place)
     return id
+  }
+
+  /** A message has come a second time, after a restoration. It gets its new place, and references to the old one still find it. */
+  async #move(chat: Chat, order: number, content: Content, place: Cursor): Promise<string> {
+    const { rows, at } = this
+    const stored = await rows.get('messages', [chat.id, order])
+    if (!this.#isMine && chat.lastFrom) {
+      rows.put('chats', { ...chat, lastFrom: { ...chat.lastFrom, at, place: isGroup(chat.id) ? place : undefined }, isReadTo: undefined })
+      this.unmarked.add(chat.id)
+    }
+    // A message that was removed from this device stays removed.
+    if (stored?.id !== this.envelope.id) return chat.id
+    const message = { ...stored, place, at, content: await renewed(rows, stored, content) }
+    if (this.#isMine && stored.place?.seq !== place.seq) {
+      const sent = stored.sent?.is === 'expired' ? undefined : stored.sent
+      Object.assign(message, { sent: await sentOf(rows, { ...message, sent }, place, Status.ACCEPTED), isInDoubt: undefined })
+    }
+    if (!chat.isAsking && message.content !== stored.content) expect(rows, message)
+    rows.put('messages', message)
+    await putPlace(rows, message, place)
+    return chat.id
   }
 
   /** Whether this is the first message of a person with whom this user has never written. */
@@ -166,17 +204,17 @@ class Arrival {
     if (name) rows.put('people', { ...(await rows.get('people', group)), id: group, name, atMs: 0 })
     chat.hasLeft = removed.includes(account.user) || (chat.hasLeft && !added.includes(account.user))
     const change = { by, added, removed, name: changedName(notice) }
-    return show(rows, chat, await this.#shown(chat, by, { is: 'change', change }))
+    return show(rows, chat, this.#shown(chat, by, { is: 'change', change }))
   }
 
   async #accountChanged(is: AccountChange['is'], { device, name }: { device: number; name: string }): Promise<string> {
     const chat = await chatOf(this.rows, ROOST_CHAT, this.nowMs)
     if (device !== this.account.device) chat.unread += 1
-    return show(this.rows, chat, await this.#shown(chat, '', { is: 'account', change: { is, device: name } }))
+    return show(this.rows, chat, this.#shown(chat, '', { is: 'account', change: { is, device: name } }))
   }
 
-  async #shown(chat: Chat, author: string, content: Content): Promise<Message> {
-    const order = await nextOrder(this.rows, chat, this.nowMs)
+  #shown(chat: Chat, author: string, content: Content): Message {
+    const order = nextOrder(chat, this.nowMs)
     return { chat: chat.id, order, id: this.envelope.id, author, isMine: false, atMs: this.#atMs, content }
   }
 }
@@ -188,18 +226,18 @@ function show(rows: Writer, chat: Chat, message: Message): string {
   return chat.id
 }
 
-/** Whether entries after the seq `after` are missing that this device should have got. Copies of its own messages are none. */
-function hasGap({ skipped, own }: Entries, after: number): boolean {
-  return skipped.some(({ first, last }) => last > after && !own.some((range) => range.first === first))
+/** The ranges after the seq `after` that this device should have got. Copies of its own messages are none. */
+function gapsOf({ skipped, own }: Entries, after: number): Entries['skipped'] {
+  return skipped.filter(({ first, last }) => last > after && !own.some((range) => range.first === first))
 }
 
 /** Gaps that follow each other are one, until the person has seen it. */
-async function showGap(rows: Writer, nowMs: number): Promise<string> {
+async function showGap(rows: Writer, isLoss: boolean, nowMs: number): Promise<string> {
   const chat = await chatOf(rows, ROOST_CHAT, nowMs)
   const last = await rows.get('messages', [chat.id, chat.last ?? 0])
-  if (chat.unread > 0 && last?.content.is === 'gap') return chat.id
-  const order = await nextOrder(rows, chat, nowMs)
-  const gap: Message = { chat: chat.id, order, id: `gap-${order}`, author: '', isMine: false, atMs: nowMs, content: { is: 'gap' } }
+  if (chat.unread > 0 && last?.content.is === 'gap' && Boolean(last.content.isLoss) === isLoss) return chat.id
+  const order = nextOrder(chat, nowMs)
+  const gap: Message = { chat: chat.id, order, id: `gap-${order}`, author: '', isMine: false, atMs: nowMs, content: { is: 'gap', isLoss } }
   return show(rows, { ...chat, unread: chat.unread + 1 }, gap)
 }
 

@@ -5,7 +5,7 @@ import { bodyOf } from './body.js'
 import { apply, chatOf, nextOrder, putPlace, quoted, remove } from './chats.js'
 import { fromWire, type Outgoing } from './session.js'
 import { type About, type Account, type Bytes, type Content, type Message, type Queued, ROOST_CHAT, value, type Writer } from './store.js'
-import { sentOf } from './ticks.js'
+import { advance, question, sentOf } from './ticks.js'
 
 /** What a person does in a chat. */
 export type Draft =
@@ -43,8 +43,11 @@ const RELATIONS = { reaction: Relation.REACTION, edit: Relation.EDIT, deletion: 
 export async function write(rows: Writer, account: Account, to: string, draft: Draft | Attachment, id: string, nowMs: number): Promise<void> {
   if (to === ROOST_CHAT) throw new Error('nothing can be sent to ROOST_CHAT')
   const chat = await chatOf(rows, to, nowMs)
-  const order = await nextOrder(rows, chat, nowMs)
-  if (draft.is !== 'text' && draft.is !== 'file') return revise(rows, account, { order, id, to }, draft)
+  const order = nextOrder(chat, nowMs)
+  if (draft.is !== 'text' && draft.is !== 'file') {
+    rows.put('chats', { ...chat, lastRevision: order })
+    return revise(rows, account, { order, id, to }, draft)
+  }
   const about = draft.replyTo && aboutOf(Relation.REPLY, draft.replyTo)
   const content = contentFor(account, draft)
   const message: Message = { chat: to, order, id, author: account.user, isMine: true, atMs: nowMs, content, sent: { is: 'queued' } }
@@ -80,12 +83,13 @@ export async function stamp(rows: Writer, messages: Outgoing[]): Promise<Outgoin
   return kept
 }
 
-/** Stores the server's final answer to a message, or to a question about it. */
-export async function answered(rows: Writer, { to, order, id }: Pick<Outgoing, 'to' | 'order' | 'id'>, answer: SendAnswer): Promise<void> {
+/** Stores the server's final answer to a message, or to a question about it. `atMs` is the server's time. */
+export async function answered(rows: Writer, { to, order, id }: Pick<Outgoing, 'to' | 'order' | 'id'>, answer: SendAnswer, atMs: number): Promise<void> {
   const queued = await rows.get('outbox', [to, order])
   if (queued?.id !== id) return
   rows.delete('outbox', [to, order])
   if (answer.status === Status.REFUSED) return refused(rows, queued, answer.error?.code ?? Code.INTERNAL)
+  if (!queued.statusOf) rows.put('acceptances', { atMs, to, order, id, sentAtMs: queued.sentAtMs, about: queued.about })
   const message = await rows.get('messages', [to, order])
   const place = answer.place ? fromWire(answer.place) : queued.statusOf
   if (!message || !place) return
@@ -96,6 +100,7 @@ export async function answered(rows: Writer, { to, order, id }: Pick<Outgoing, '
 
 /** Gives up the messages that a removed device has sent without an answer. The server knows ids by device, so a new one could double them. */
 export async function giveUpSent(rows: Writer): Promise<void> {
+  for (const { atMs, to, order } of await rows.scan('acceptances')) rows.delete('acceptances', [atMs, to, order])
   for (const queued of await rows.scan('outbox')) {
     if (!queued.sentAtMs) continue
     rows.delete('outbox', [queued.to, queued.order])
@@ -114,9 +119,11 @@ async function revise(rows: Writer, { user }: Account, key: Pick<Queued, 'order'
 }
 
 /** A message keeps its tick if only a question about it is refused. */
-async function refused(rows: Writer, { to, order, statusOf, about, before }: Queued, code: Code): Promise<void> {
+async function refused(rows: Writer, { to, order, statusOf, isRepeated, about, before }: Queued, code: Code): Promise<void> {
   const message = await rows.get('messages', [to, before?.order ?? order])
   if (!message || statusOf) return
+  // The backup may have a message whose id is too old. Any other refusal means that the server has lost the message.
+  if (isRepeated) return code === Code.ID_TOO_OLD ? question(rows, message) : advance(rows, message, 'expired')
   if (!before) return rows.put('messages', { ...message, sent: { is: 'refused', code } })
   if (about?.relation === Relation.REACTION) {
     const by = (await value(rows, 'account'))?.user ?? ''

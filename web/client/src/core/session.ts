@@ -47,6 +47,8 @@ export interface Outgoing {
   sentAtMs?: number
   /** The place of a message that was accepted before. This is only a question for its status. */
   statusOf?: Cursor
+  /** The server had accepted this message before it was restored from a backup. */
+  isRepeated?: boolean
 }
 
 /** The device that opens the session, and what it has stored. */
@@ -210,6 +212,11 @@ export class Session {
     }
   }
 
+  /** The server's clock, once the session is open. The clock of the device may be set back. */
+  serverTimeMs(nowMs: number): number {
+    return this.#welcome ? Number(this.#welcome.welcome.serverTimeMs) + Math.max(0, nowMs - this.#welcome.atMs) : nowMs
+  }
+
   /** Asks the server for a sign of life. */
   ping(nowMs: number): Effect {
     this.#pingedAtMs ??= nowMs
@@ -282,9 +289,8 @@ export class Session {
   /** Sends what may be sent now. */
   #next(nowMs: number): Effect[] {
     if (!this.#welcome) return []
-    const { welcome, atMs } = this.#welcome
-    // The clock of the device may be set back.
-    const serverTimeMs = Number(welcome.serverTimeMs) + Math.max(0, nowMs - atMs)
+    const { welcome } = this.#welcome
+    const serverTimeMs = this.serverTimeMs(nowMs)
     return [...this.#lanes.values()].flatMap((lane) => {
       if (nowMs >= lane.resumesAtMs) lane.resumesAtMs = 0
       return lane.isStopped || lane.isStamping || lane.resumesAtMs > 0 ? [] : this.#drain(lane, welcome, serverTimeMs)

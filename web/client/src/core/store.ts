@@ -26,6 +26,8 @@ export interface Chat {
   isArchived?: boolean
   /** `Roost.answer` has answered the messages up to here. */
   answeredTo?: number
+  /** The order of this device's last reaction, edit or deletion. They are no messages of the chat. */
+  lastRevision?: number
   /** This user has written something here. */
   hasWritten?: boolean
   /** A stranger has written, and is not accepted yet. */
@@ -57,10 +59,15 @@ export type Content =
   | { is: 'deleted'; isByMe?: boolean }
   /** The text was changed before this device got the message. The new one follows. */
   | { is: 'withdrawn' }
+  /** A kind of message that only a newer client can show. */
+  | { is: 'unknown' }
   /** News about a group. */
   | { is: 'change'; change: GroupChange }
-  /** Messages that this device will never get: they have expired, or were removed from a full queue. Only in `ROOST_CHAT`. */
-  | { is: 'gap' }
+  /**
+   * Messages that this device will never get: they have expired, or were removed from a full queue. With `isLoss` the server has gone
+   * back to an older state, and it is not known whether messages are missing. Only in `ROOST_CHAT`.
+   */
+  | { is: 'gap'; isLoss?: boolean }
   /** News about this user's account. Only in `ROOST_CHAT`. */
   | { is: 'account'; change: AccountChange }
 
@@ -196,6 +203,22 @@ export interface Queued extends Omit<Outgoing, 'about'> {
   before?: Message
 }
 
+/** What this device has sent and the server has accepted, in case that the server is restored from a backup. It has no text. */
+export interface Acceptance extends Pick<Queued, 'to' | 'order' | 'id' | 'sentAtMs' | 'about'> {
+  /** When the answer came, by the server's clock. */
+  atMs: number
+}
+
+/** Recognizes a message that comes a second time. An id may be used again after a week, so the sending time is part of the key. */
+export interface Origin {
+  sentAtMs: number
+  chat: string
+  author: string
+  device: number
+  id: string
+  order: number
+}
+
 /** A device of an account. */
 export interface Account {
   user: string
@@ -210,6 +233,8 @@ export interface Values {
   /** Keys of devices that are being added: a repeated call needs the same key. */
   joining: { user: string; key: Uint8Array }
   cursor: Cursor
+  /** The number of the last restoration that this device has handled. */
+  restoration: number
   /** Each new holder of the session draws a number. A holder that is not the newest must not write. */
   holder: number
   /** The nodes of the cluster, as URLs. */
@@ -244,6 +269,8 @@ export interface Tables {
   places: Place
   marks: Mark
   outbox: Queued
+  acceptances: Acceptance
+  origins: Origin
   people: Person
   files: FileContent
   transfers: Transfer
@@ -260,6 +287,8 @@ export const KEYS = {
   places: ['chat', 'side', 'incarnation', 'seq'],
   marks: ['chat', 'incarnation', 'tick', 'last'],
   outbox: ['to', 'order'],
+  acceptances: ['atMs', 'to', 'order'],
+  origins: ['sentAtMs', 'chat', 'author', 'device', 'id'],
   people: 'id',
   files: ['chat', 'order'],
   transfers: ['chat', 'order'],

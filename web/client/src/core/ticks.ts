@@ -38,6 +38,17 @@ export async function sentOf(rows: Reader, { chat, sent }: Message, place: Curso
   return now
 }
 
+/** Gives a message of this user a tick, unless the tick would go back. */
+export function advance(rows: Writer, message: Message, tick: Tick): void {
+  if (message.sent) rows.put('messages', { ...message, sent: further(message.sent, tick), isInDoubt: undefined })
+}
+
+/** Puts a question for the status of a message into the outbox. The server answers only the device that has sent the message. */
+export function question(rows: Writer, { chat, order, id, place, sentAtMs }: Message): void {
+  if (!place || sentAtMs === undefined) return
+  rows.put('outbox', { order, id, to: chat, kind: Kind.UNSPECIFIED, body: new Uint8Array(), sentAtMs, statusOf: place })
+}
+
 async function takeReceipt(rows: Writer, { peer, incarnation, status, exactly, upToSeq, lost }: Receipt): Promise<void> {
   const tick = TICKS[status]
   if (!tick) return
@@ -76,35 +87,38 @@ async function watermark(rows: Reader, { chat, incarnation, tick }: Omit<Mark, '
   return mark?.first === 0 ? mark.last : 0
 }
 
-/** The stored messages of this user in a range. */
+/** The stored messages of this user in a range. A message that is sent again after a restoration has left its old place. */
 async function covered(rows: Reader, { chat, incarnation, first, last }: Mark): Promise<Message[]> {
   const key = (seq: number) => keyOf(chat, true, { incarnation, seq })
   const places = await rows.scan('places', { first: key(first), last: key(last) })
-  const messages = await Promise.all(places.flatMap(({ order }) => (order === undefined ? [] : [rows.get('messages', [chat, order])])))
-  return messages.filter((message): message is Message => message?.isMine === true)
+  const messages = places.map(async ({ order, seq }) => {
+    const message = order === undefined ? undefined : await rows.get('messages', [chat, order])
+    const isThere = message?.isMine && message.place?.incarnation === incarnation && message.place.seq === seq
+    return isThere && !(await isRepeated(rows, message)) ? [message] : []
+  })
+  return (await Promise.all(messages)).flat()
 }
 
 /**
  * Receipts are missing, so a message with one tick may have expired. Puts a question for each open message into the outbox, and returns
- * the chats of the questions. The server answers only the device that has sent a message.
+ * the chats of these messages.
  */
 async function askAgain(rows: Writer): Promise<string[]> {
   const chats = new Set<string>()
   for (const { id: to } of await rows.scan('chats')) {
     for await (const message of newest(rows, to)) {
-      const { id, order, sent, place, sentAtMs } = message
-      if (!sent || !NEXT[sent.is]) continue
+      const { sent } = message
+      if (!sent || !NEXT[sent.is] || (await isRepeated(rows, message))) continue
       if (sent.is === 'accepted') rows.put('messages', { ...message, isInDoubt: true })
-      if (!place || sentAtMs === undefined) continue
-      rows.put('outbox', { order, id, to, kind: Kind.UNSPECIFIED, body: new Uint8Array(), sentAtMs, statusOf: place })
+      question(rows, message)
       chats.add(to)
     }
   }
   return [...chats]
 }
 
-function advance(rows: Writer, message: Message, tick: Tick): void {
-  if (message.sent) rows.put('messages', { ...message, sent: further(message.sent, tick), isInDoubt: undefined })
+async function isRepeated(rows: Reader, { chat, order }: Message): Promise<boolean> {
+  return (await rows.get('outbox', [chat, order]))?.isRepeated === true
 }
 
 function further(sent: Sent, tick: Tick | undefined): Sent {

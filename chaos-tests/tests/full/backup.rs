@@ -1,0 +1,110 @@
+//! The figures of `docs/BACKUPS.md`: the rates of a backup and a restoration, and how long messages take meanwhile.
+
+use std::fs;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use futures::future::try_join_all;
+use rand::RngCore as _;
+use roost_chaos_tests::backups::Backups;
+use roost_chaos_tests::cli;
+use roost_chaos_tests::lab::{Lab, Setup};
+use roost_client::{Accounts, Client, SendOptions};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, interval, sleep};
+
+const USERS: usize = 100;
+/// For each user, of [`QUEUED_BYTES`].
+const QUEUED: usize = 2_000;
+const QUEUED_BYTES: usize = 1_000;
+const FILES: usize = 20;
+const FILE_BYTES: usize = 10_000_000;
+/// Between two messages whose latency is measured.
+const PERIOD: Duration = Duration::from_millis(2);
+const QUIET: Duration = Duration::from_secs(10);
+const NO_LIMITS: &str = "[session]\nmessages_per_second = 0\nbytes_per_second = 0\n";
+
+fn random(bytes: usize) -> Vec<u8> {
+    let mut body = vec![0; bytes];
+    rand::rng().fill_bytes(&mut body);
+    body
+}
+
+async fn send(client: &Client, to: &str, bytes: usize) -> Result<()> {
+    let answer = client.send(to, random(bytes), SendOptions::default());
+    ensure!(answer.await?.await?.is_accepted());
+    Ok(())
+}
+
+/// Sends at even intervals while `work` runs, and prints the times from when each message was due to its first tick.
+async fn measure<T>(
+    what: &str,
+    client: &Arc<Client>,
+    users: &[String],
+    work: impl Future<Output = T>,
+) -> Result<T> {
+    let (mut sends, mut ticks) = (JoinSet::new(), interval(PERIOD));
+    let load = async {
+        for to in users.iter().cycle() {
+            let (due, client, to) = (ticks.tick().await, Arc::clone(client), to.clone());
+            sends
+                .spawn(async move { send(&client, &to, 100).await.map(|()| Instant::now() - due) });
+        }
+    };
+    let done = tokio::select! {
+        done = work => done,
+        () = load => unreachable!("a cycle has no end"),
+    };
+    let mut times = sends
+        .join_all()
+        .await
+        .into_iter()
+        .collect::<Result<Vec<_>>>()?;
+    times.sort();
+    let (p50, p99) = (times[times.len() / 2], times[times.len() * 99 / 100]);
+    println!(
+        "{what}: {} messages, p50 {p50:.1?}, p99 {p99:.1?}",
+        times.len()
+    );
+    Ok(done)
+}
+
+/// Goal: a backup of some hundred megabytes, made under load, has all that waited.
+#[tokio::test]
+async fn a_large_backup_is_written_under_load_and_restored() -> Result<()> {
+    let mut lab = Lab::start(Setup::nodes(3).shards(16).toml(NO_LIMITS)).await?;
+    let sender = lab.add_device("+4915199999999", "phone").await?;
+    let users: Vec<String> = (0..USERS)
+        .map(|number| format!("+491510000{number:04}"))
+        .collect();
+    for user in &users {
+        lab.add_device(user, "phone").await?;
+    }
+    let client = Arc::new(Client::connect(lab.anywhere(&sender))?);
+    for user in &users {
+        try_join_all((0..QUEUED).map(|_| send(&client, user, QUEUED_BYTES))).await?;
+    }
+    let account = Accounts::new(lab.cluster.client_urls())?.login(&sender)?;
+    for user in &users[..FILES] {
+        let path = lab.directory().join("film.mp4");
+        fs::write(&path, random(FILE_BYTES))?;
+        account.upload(&path, user, |_, _| ()).await?;
+    }
+
+    let backups = Backups::of(&lab).await?;
+    for what in ["first backup", "second backup, without new files"] {
+        measure("no backup", &client, &users, sleep(QUIET)).await?;
+        let output = measure(what, &client, &users, backups.run(&["backup"], &[])).await??;
+        print!("{}", output.expect(cli::OK)?.stdout);
+    }
+    lab.cluster.kill_all().await?;
+
+    let mut new = Lab::prepare(Setup::nodes(1).shards(16), |config| config)?;
+    let output = backups.restore(new.cluster.node(1), &[]).await?;
+    print!("{}", output.expect(cli::OK)?.stdout);
+    new.restart(1).await?;
+    ensure!(new.queued_entries(&users[USERS - 1]).await? > QUEUED as u64);
+    new.pass().await?;
+    lab.pass().await
+}

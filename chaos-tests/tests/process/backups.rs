@@ -1,0 +1,440 @@
+//! `roost backup` and `roost restore`. The chaos scenario `backup-restore` does both under load.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, ensure};
+use futures::StreamExt as _;
+use roost_chaos_tests::backups::Backups;
+use roost_chaos_tests::cli::{self, Output};
+use roost_chaos_tests::lab::{self, Lab, Setup, until, within};
+use roost_client::{
+    Accounts, AttachOptions, Client, Credentials, Cursor, Error, File, Incoming, OwnAccount,
+    SendOptions,
+};
+use tokio::io::AsyncWriteExt as _;
+use tokio::process::Command;
+
+use crate::media::{Bucket, content, copies};
+use crate::{ANN, BOB, CAROL, LIMIT};
+
+const FILE_BYTES: usize = 300_000;
+
+fn setup() -> Setup {
+    Setup::nodes(1).shards(2)
+}
+
+fn account(lab: &Lab, device: &Credentials) -> Result<OwnAccount> {
+    Ok(Accounts::new(lab.cluster.client_urls())?.login(device)?)
+}
+
+async fn upload(lab: &Lab, from: &Credentials, bytes: usize) -> Result<File> {
+    let path = lab.directory().join("film.mp4");
+    fs::write(&path, content(bytes))?;
+    Ok(account(lab, from)?.upload(&path, BOB, |_, _| ()).await?)
+}
+
+async fn send(lab: &Lab, from: &Credentials, to: &str, text: &str) -> Result<()> {
+    let client = Client::connect(lab.anywhere(from))?;
+    let sent = async {
+        client
+            .send(to, text.to_owned(), SendOptions::default())
+            .await?
+            .await
+    };
+    ensure!(within(LIMIT, "an answer", sent).await??.is_accepted());
+    Ok(())
+}
+
+/// Receives and acknowledges the messages behind a cursor, up to the one with this text. Returns their texts, and the cursor.
+async fn receive(
+    lab: &Lab,
+    device: &Credentials,
+    cursor: Option<Cursor>,
+    last: &str,
+) -> Result<(Vec<String>, Cursor)> {
+    let attach = AttachOptions {
+        cursor,
+        ..AttachOptions::default()
+    };
+    let client = Client::connect(lab.anywhere(device).attach(attach))?;
+    let (mut entries, mut texts) = (client.entries(), Vec::new());
+    loop {
+        let incoming = within(LIMIT, last, entries.next())
+            .await?
+            .context("the client has ended")?;
+        if let Incoming::Delivery(delivery) = &incoming {
+            texts.push(String::from_utf8(delivery.envelope.body.to_vec())?);
+        }
+        if texts.last().is_some_and(|text| text == last) {
+            client.ack(incoming.cursor());
+            return Ok((texts, client.acked(incoming.cursor()).await?));
+        }
+    }
+}
+
+/// Destroys the cluster, and starts its first node from a backup.
+async fn restore(lab: &mut Lab, backups: &Backups, options: &[&str]) -> Result<Output> {
+    lab.cluster.kill_all().await?;
+    for node in lab
+        .cluster
+        .nodes()
+        .iter()
+        .filter(|node| node.data_dir().exists())
+    {
+        fs::remove_dir_all(node.data_dir())?;
+    }
+    let output = backups
+        .restore(lab.cluster.node(1), options)
+        .await?
+        .expect(cli::OK)?;
+    lab.restart(1).await?;
+    Ok(output)
+}
+
+fn objects(backups: &Backups, directory: &str) -> Result<Vec<PathBuf>> {
+    lab::files(&Path::new(&backups.place).join(directory))
+}
+
+/// Goal: what has waited comes back, what was removed since stays removed if the list says so, and a device misses no new message
+/// although it has seen later ones. Method: the same backup is restored twice; the second time, the first one's numbers must not return.
+#[tokio::test]
+async fn a_restored_cluster_has_what_waited_and_gives_no_number_twice() -> Result<()> {
+    let mut lab = Lab::start(setup()).await?;
+    let (ann, bob) = (
+        lab.add_device(ANN, "phone").await?,
+        lab.add_device(BOB, "phone").await?,
+    );
+    let (stolen, carol) = (
+        lab.add_device(ANN, "laptop").await?,
+        lab.add_device(CAROL, "phone").await?,
+    );
+    let file = upload(&lab, &ann, FILE_BYTES).await?;
+    send(&lab, &ann, BOB, "read since").await?;
+    send(&lab, &ann, CAROL, "waits").await?;
+    let backups = Backups::of(&lab).await?;
+    backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
+    until(LIMIT, "the age of the backup", async || {
+        lab.metric(1, "roost_node_backup_age_seconds").await
+    })
+    .await?;
+    for object in objects(&backups, "")? {
+        let text = String::from_utf8_lossy(&fs::read(&object)?).into_owned();
+        ensure!(
+            !text.contains("waits") && !text.contains(ANN),
+            "{} is not encrypted",
+            object.display()
+        );
+    }
+
+    send(&lab, &ann, BOB, "later").await?;
+    let (_, mut cursor) = receive(&lab, &bob, None, "later").await?;
+    lab.admin()?.remove_device(ANN, "laptop").await?;
+    let log = fs::read_to_string(lab.cluster.node(1).data_dir().join("admin.log"))?;
+    ensure!(!log.contains(ANN), "a phone number is in the log: {log}");
+    let list = lab.directory().join("list");
+    fs::write(
+        &list,
+        format!(r#"{log}{{"command":"block","account":"{BOB}","name":"{CAROL}"}}"#),
+    )?;
+
+    for new in ["after the first restoration", "after the second"] {
+        let output = restore(&mut lab, &backups, &["--repeat", &list.to_string_lossy()]).await?;
+        ensure!(
+            output.stdout.contains("repeated 2 of 2"),
+            "{}",
+            output.stdout
+        );
+        let refused = Client::connect(lab.anywhere(&stolen))?.ready().await;
+        ensure!(
+            matches!(refused, Err(Error::Unauthenticated(_))),
+            "{refused:?}"
+        );
+        send(&lab, &carol, BOB, "blocked").await?;
+        send(&lab, &ann, BOB, new).await?;
+        let texts;
+        (texts, cursor) = receive(&lab, &bob, Some(cursor), new).await?;
+        ensure!(texts == [new], "{texts:?}");
+        ensure!(receive(&lab, &carol, None, "waits").await?.0 == ["waits"]);
+        let saved = account(&lab, &bob)?
+            .download(ANN, &file, lab.directory(), |_, _| ())
+            .await?;
+        ensure!(
+            fs::read(saved)? == content(FILE_BYTES),
+            "the file has changed"
+        );
+    }
+    // The restored cluster goes on with the backups of the old one.
+    backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
+    lab.pass().await
+}
+
+/// Goal: a flipped bit in any part, or a missing part, is found, and nothing is written from such a backup.
+#[tokio::test]
+async fn a_damaged_or_incomplete_backup_is_refused() -> Result<()> {
+    let lab = Lab::start(setup()).await?;
+    upload(&lab, &lab.add_device(ANN, "phone").await?, FILE_BYTES).await?;
+    let backups = Backups::of(&lab).await?;
+    backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
+    let target = Lab::prepare(setup(), |config| config)?;
+    let node = target.cluster.node(1);
+    let parts = objects(&backups, "")?;
+    ensure!(
+        parts.len() == 4,
+        "two shards, a file and the list: {parts:?}"
+    );
+    for part in parts {
+        let whole = fs::read(&part)?;
+        let mut flipped = whole.clone();
+        flipped[whole.len() / 2] ^= 1;
+        for is_missing in [false, true] {
+            if is_missing {
+                fs::remove_file(&part)?
+            } else {
+                fs::write(&part, &flipped)?
+            }
+            let output = backups
+                .run(&["backup", "verify"], &[])
+                .await?
+                .expect(cli::REFUSED)?;
+            let (text, name) = (
+                output.stdout + &output.stderr,
+                part.strip_prefix(&backups.place)?,
+            );
+            ensure!(
+                text.contains(&*name.to_string_lossy()) || text.contains("no complete backup"),
+                "{text}"
+            );
+            backups.restore(node, &[]).await?.expect(cli::REFUSED)?;
+            ensure!(
+                lab::files(&node.data_dir())?.is_empty(),
+                "something was written"
+            );
+        }
+        fs::write(&part, whole)?;
+    }
+    backups
+        .run(&["backup", "verify"], &[])
+        .await?
+        .expect(cli::OK)?;
+    backups
+        .restore(node, &["--set", "cluster.shards=4"])
+        .await?
+        .expect(cli::USAGE)?;
+    // One bad file does not cost all accounts and messages.
+    fs::write(objects(&backups, "files")?.pop().context("no file")?, "x")?;
+    let output = backups
+        .restore(node, &["--without-lost-files"])
+        .await?
+        .expect(cli::OK)?;
+    ensure!(
+        output.stdout.contains("1 files are MISSING"),
+        "{}",
+        output.stdout
+    );
+    let output = backups
+        .restore(lab.cluster.node(1), &[])
+        .await?
+        .expect(cli::REFUSED)?;
+    ensure!(output.stderr.contains("is not empty"), "{}", output.stderr);
+    target.forget().await?;
+    lab.pass().await
+}
+
+/// Goal: a file is copied once, and leaves the place with the last backup that names it. A cluster that was created anew, or another key,
+/// pushes out no backup.
+#[tokio::test]
+async fn old_backups_are_deleted_only_by_their_own_cluster() -> Result<()> {
+    let mut lab = Lab::start(setup()).await?;
+    let (ann, bob) = (
+        lab.add_device(ANN, "phone").await?,
+        lab.add_device(BOB, "phone").await?,
+    );
+    let file = upload(&lab, &ann, FILE_BYTES).await?;
+    let backups = Backups::of(&lab).await?;
+    let write = async |backups: &Backups| backups.run(&["backup"], &["--keep", "2"]).await;
+    write(&backups).await?.expect(cli::OK)?;
+    let copy = objects(&backups, "files")?.pop().context("no file")?;
+    let sealed = fs::read(&copy)?;
+    write(&backups).await?.expect(cli::OK)?;
+    ensure!(fs::read(&copy)? == sealed, "the file was copied again");
+    account(&lab, &bob)?.release(ANN, &file).await?;
+    for files in [1, 0] {
+        write(&backups).await?.expect(cli::OK)?;
+        ensure!(objects(&backups, "files")?.len() == files);
+    }
+    let list = async || {
+        anyhow::Ok(
+            backups
+                .run(&["backup", "list"], &[])
+                .await?
+                .expect(cli::OK)?
+                .stdout,
+        )
+    };
+    let kept = list().await?;
+    ensure!(kept.lines().count() == 2, "{kept}");
+
+    let other_key = Backups {
+        key_file: Backups::of(&lab).await?.key_file,
+        ..backups.clone()
+    };
+    write(&other_key).await?.expect(cli::REFUSED)?;
+    lab.kill(1).await?;
+    fs::remove_dir_all(lab.cluster.node(1).data_dir())?;
+    lab.restart(1).await?;
+    write(&backups).await?.expect(cli::REFUSED)?;
+    ensure!(list().await? == kept);
+    lab.pass().await
+}
+
+/// Goal: a copy of the admin token does not get the cluster's secret, which no change of the token would take back. Files of a first try
+/// with another key are not trusted. A file that the cluster has lost is reported once, and does not fail all later backups.
+#[tokio::test]
+async fn a_backup_needs_the_secret_and_says_what_it_lacks() -> Result<()> {
+    let lab = Lab::start(setup()).await?;
+    let ann = lab.add_device(ANN, "phone").await?;
+    upload(&lab, &ann, FILE_BYTES).await?;
+    let (first, copy) = (
+        Backups::of(&lab).await?,
+        lab.directory().join("copied.token"),
+    );
+    fs::copy(lab.cluster.node(1).admin_token_file(), &copy)?;
+    let thief = Backups {
+        cli: first.cli.token(Some(copy)),
+        ..first.clone()
+    };
+    let output = thief.run(&["backup"], &[]).await?.expect(cli::REFUSED)?;
+    ensure!(
+        output.stderr.contains("cluster.secret"),
+        "{}",
+        output.stderr
+    );
+
+    first.run(&["backup"], &[]).await?.expect(cli::OK)?;
+    fs::remove_dir_all(Path::new(&first.place).join("backups"))?;
+    let second = Backups {
+        place: first.place,
+        ..Backups::of(&lab).await?
+    };
+    second.run(&["backup"], &[]).await?.expect(cli::OK)?;
+    second
+        .run(&["backup", "verify"], &[])
+        .await?
+        .expect(cli::OK)?;
+
+    upload(&lab, &ann, FILE_BYTES + 1).await?;
+    for file in lab::files(&lab.cluster.node(1).data_dir().join("media"))? {
+        fs::remove_file(file)?;
+    }
+    for code in [cli::UNAVAILABLE, cli::OK] {
+        let output = second.run(&["backup"], &[]).await?.expect(code)?;
+        ensure!(
+            output.stdout.contains("1 files are MISSING"),
+            "{}",
+            output.stdout
+        );
+    }
+    second
+        .run(&["backup", "verify"], &[])
+        .await?
+        .expect(cli::REFUSED)?;
+    lab.pass().await
+}
+
+/// Goal: backups work with a bucket, and a restored cluster has its own copy of each file that was in one.
+#[tokio::test]
+async fn a_backup_in_a_bucket_restores_the_files_of_a_bucket() -> Result<()> {
+    /// More than one piece of an upload.
+    const BYTES: usize = 6 << 20;
+    let bucket = Bucket::start().await?;
+    let settings = "[storage]\nreclaim_ms = 60000\n[media]\nbucket = 's3://pictures/roost'";
+    let mut lab = Lab::prepare(setup().toml(settings), |config| config)?;
+    bucket.open_to(&mut lab);
+    lab.restart(1).await?;
+    let (ann, bob) = (
+        lab.add_device(ANN, "phone").await?,
+        lab.add_device(BOB, "phone").await?,
+    );
+    let file = upload(&lab, &ann, BYTES).await?;
+    until(LIMIT, "the file is only in the bucket", async || {
+        Ok((copies(&lab, &[1])? == 0).then_some(()))
+    })
+    .await?;
+    let mut backups = Backups::of(&lab).await?;
+    backups.cli = backups.cli.env(bucket.env());
+    "s3://pictures/backups".clone_into(&mut backups.place);
+    for _ in 0..2 {
+        backups
+            .run(&["backup"], &["--keep", "1"])
+            .await?
+            .expect(cli::OK)?;
+    }
+    restore(&mut lab, &backups, &[]).await?;
+    ensure!(bucket.files().await? == 2, "each cluster has its own copy");
+    let saved = account(&lab, &bob)?
+        .download(ANN, &file, lab.directory(), |_, _| ())
+        .await?;
+    ensure!(fs::read(saved)? == content(BYTES), "the file has changed");
+    lab.pass().await
+}
+
+/// Goal: backups of earlier versions stay readable. The place is read-only, as far as the command knows.
+#[tokio::test]
+async fn the_recorded_backup_is_restored() -> Result<()> {
+    let recorded = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/tests/recorded/backup-1");
+    let mut lab = Lab::prepare(setup(), |config| config)?;
+    let backups = Backups {
+        place: recorded.display().to_string(),
+        key_file: recorded.join("sample.key"),
+        ..Backups::of(&lab).await?
+    };
+    let output = restore(&mut lab, &backups, &["--after", "0"]).await?;
+    ensure!(
+        output.stdout.contains("1 files") && output.stdout.contains("2 accounts"),
+        "{}",
+        output.stdout
+    );
+    ensure!(!recorded.join("restorations").exists());
+    lab.queued_entries(BOB).await?;
+    lab.pass().await
+}
+
+/// Goal: between two devices of the SDK, a restoration loses nothing and shows nothing twice. The program has the steps and the checks.
+#[tokio::test]
+async fn the_sdk_sends_again_what_the_backup_lacks() -> Result<()> {
+    const PROGRAM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../web/tests/restore.mjs");
+    let mut lab = Lab::start(setup()).await?;
+    let mut words = vec![lab.directory().display().to_string()];
+    for user in [ANN, BOB] {
+        let code = account(&lab, &lab.add_device(user, "phone").await?)?
+            .create_link_code()
+            .await?;
+        words.extend([user.to_owned(), code.code]);
+    }
+    words.push(lab.cluster.node(1).web_url());
+    let step = async |step: &str| {
+        let mut node = Command::new("node");
+        node.args(["--experimental-websocket", "--no-warnings", PROGRAM])
+            .args(&words);
+        let mut child = node
+            .stdin(std::process::Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()?;
+        let mut input = child.stdin.take().context("no pipe")?;
+        input.write_all(format!("{step}\n").as_bytes()).await?;
+        drop(input);
+        ensure!(
+            within(LIMIT, step, child.wait()).await??.success(),
+            "the step `{step}` has failed"
+        );
+        Ok(())
+    };
+    step("before").await?;
+    let backups = Backups::of(&lab).await?;
+    backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
+    step("after").await?;
+    restore(&mut lab, &backups, &[]).await?;
+    step("restored").await?;
+    lab.pass().await
+}

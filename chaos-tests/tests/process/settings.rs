@@ -1,0 +1,125 @@
+//! Settings that change while a node runs, and those that never do.
+
+use anyhow::{Result, ensure};
+use roost_chaos_tests::cli;
+use roost_chaos_tests::lab::{Lab, Setup, until, within};
+use roost_client::{Client, Code, SendOptions};
+
+use crate::{ANN, BOB, LIMIT};
+
+/// Gives node 1 these settings, and waits until its log has this text.
+async fn reload(lab: &mut Lab, toml: &str, logged: &str) -> Result<()> {
+    let node = lab.cluster.node_mut(1);
+    toml.clone_into(&mut node.overrides_mut().toml);
+    node.reload()?;
+    until(LIMIT, logged, async || {
+        Ok(lab.log(1)?.contains(logged).then_some(()))
+    })
+    .await
+}
+
+/// Goal: limits, rates and the log's filter change for a session that is open, a file with an error changes nothing, and the operator hears
+/// what needs a restart.
+#[tokio::test]
+async fn sighup_changes_limits_as_a_whole_or_not_at_all() -> Result<()> {
+    let mut lab = Lab::prepare(Setup::nodes(1).shards(2), |config| config)?;
+    // These would override the file.
+    lab.cluster.node_mut(1).overrides_mut().env.clear();
+    lab.restart(1).await?;
+    let ann = Client::connect(lab.anywhere(&lab.add_device(ANN, "phone").await?))?;
+    lab.add_device(BOB, "phone").await?;
+    let refusal = async |to| {
+        let sent = async { ann.send(to, "x", SendOptions::default()).await?.await };
+        anyhow::Ok(
+            within(LIMIT, "an answer", sent)
+                .await??
+                .error
+                .map(|error| error.code),
+        )
+    };
+    ensure!(refusal(BOB).await?.is_none());
+
+    let full = "[queue]\nentries_max = 1\n";
+    reload(
+        &mut lab,
+        &format!("{full}[log]\nfilter = '=,='"),
+        "log.filter is not",
+    )
+    .await?;
+    reload(
+        &mut lab,
+        &format!("{full}[cluster]\nshards = 4"),
+        "cluster.shards is 4",
+    )
+    .await?;
+    reload(
+        &mut lab,
+        &format!("{full}[cluster]\ntokens = 'secret'"),
+        "a wrong type",
+    )
+    .await?;
+    ensure!(!lab.log(1)?.contains("secret"), "a token is in the log");
+    ensure!(
+        refusal(BOB).await?.is_none(),
+        "a part of refused settings applies"
+    );
+
+    let waits = "only with a restart: raft.election_ms";
+    reload(&mut lab, &format!("{full}[raft]\nelection_ms = 300"), waits).await?;
+    ensure!(refusal(BOB).await? == Some(Code::QueueFull));
+    let warnings = lab.admin()?.status().await?.warnings;
+    ensure!(warnings.iter().any(|it| it.contains(waits)), "{warnings:?}");
+
+    let slow = "[session]\nmessages_per_second = 1\n[log]\nfilter = 'info,openraft=off,h2=debug'";
+    reload(&mut lab, slow, "session.messages_per_second").await?;
+    until(LIMIT, "the lower rate", async || {
+        ensure!(refusal(BOB).await?.is_none());
+        Ok(lab
+            .metric(1, "roost_session_limited_sends_total")
+            .await?
+            .filter(|sends| *sends > 0.0))
+    })
+    .await?;
+    ensure!(lab.log(1)?.contains("DEBUG"), "the filter has not changed");
+    ensure!(lab.admin()?.status().await?.warnings.is_empty());
+    lab.forget().await
+}
+
+/// Goal: a member and a new node with another number of shards or replicas end with an error, and the new one does not join. Without
+/// these settings, both run.
+#[tokio::test]
+async fn the_numbers_of_shards_and_replicas_cannot_change() -> Result<()> {
+    let mut lab = Lab::prepare(Setup::nodes(2).shards(2), |config| config.founders(1))?;
+    lab.restart(1).await?;
+    for (k, setting, error) in [
+        (
+            2,
+            "shards = 4",
+            "cluster.shards is 4, but the cluster was created with 2",
+        ),
+        (
+            1,
+            "replication_factor = 5",
+            "cluster.replication_factor is 5, but",
+        ),
+    ] {
+        ensure!(
+            lab.admin()?.status().await?.nodes.len() == 1,
+            "the new node has joined"
+        );
+        let node = lab.cluster.node_mut(k);
+        if node.is_running() {
+            node.kill().await?;
+        }
+        node.overrides_mut().toml = format!("[cluster]\n{setting}");
+        node.start()?;
+        ensure!(within(LIMIT, "the node ends", node.wait()).await??.code() == Some(cli::USAGE));
+        ensure!(lab.log(k)?.contains(error), "{}", lab.log(k)?);
+    }
+    for k in [1, 2] {
+        "[cluster]\nshards = 0\nreplication_factor = 0"
+            .clone_into(&mut lab.cluster.node_mut(k).overrides_mut().toml);
+        lab.restart(k).await?;
+    }
+    lab.pass().await
+}
