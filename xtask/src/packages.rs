@@ -9,7 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 
 use crate::workspace::{output, run};
 
@@ -55,6 +55,15 @@ pub(crate) fn ensure_python() -> Result<()> {
 /// As [`ensure`].
 pub(crate) fn ensure_javascript() -> Result<()> {
     ensure_command("node", &["--version"], "nodejs")?;
+    let version = output(Command::new("node").args(["--print", "process.versions.node"]))?;
+    let numbers = version
+        .split('.')
+        .map_while(|number| number.parse::<u32>().ok());
+    ensure!(
+        numbers.ge([20, 11]),
+        "Node.js {} is too old: install 20.11 or later from nodejs.org",
+        version.trim()
+    );
     ensure_command("npm", &["--version"], "npm")
 }
 
