@@ -23,7 +23,7 @@ use crate::lab::{Lab, Servers, Setup, until, within};
 const SLOW: &str = "[raft]\nsnapshot_bytes_per_second = 1048576\n";
 const BALLAST_MESSAGES: usize = 64;
 const BALLAST_BYTES: usize = 60_000;
-/// Members of the group, who are in several shards.
+/// The number of readers in the group: enough to be in several shards.
 const READERS: u32 = 4;
 const FILE_BYTES: usize = 600_000;
 /// Pause between two messages to one recipient.

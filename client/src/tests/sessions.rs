@@ -223,7 +223,7 @@ async fn each_session_shows_that_its_client_is_there_and_whose_it_is() {
 /// Goal: a client goes on with a newer server. It ignores an unknown frame, hands over a message of an unknown kind, and goes by the flag
 /// of an unknown error code.
 #[tokio::test]
-async fn what_a_newer_server_adds_ends_no_session() {
+async fn unknown_frames_kinds_and_codes_do_not_end_a_session() {
     const UNKNOWN: i32 = 1_000;
     let mut server = Server::start().await;
     let client =

@@ -1,4 +1,4 @@
-//! Who may call the admin service, and the log of what was called.
+//! Checks the admin token of each call, and writes the call to the administrators' log.
 
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
