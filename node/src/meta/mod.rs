@@ -78,8 +78,6 @@ impl Machine for MetaShard {
 /// user shards have begun to use stay active.
 #[derive(Debug)]
 pub struct Recovering {
-    /// The epoch of that state.
-    pub epoch: u64,
     /// `None` if it was never changed.
     pub admin_token: Option<AdminToken>,
     /// See [`versions`](crate::versions).
@@ -98,8 +96,8 @@ impl Machine for Recovering {
         after: Option<&str>,
     ) -> Result<Option<String>, Error> {
         let key = Key::Cluster(txn.home());
-        let cluster = txn.row::<ClusterState>(&key)?;
-        if let Some(mut cluster) = cluster.filter(|cluster| cluster.epoch < self.epoch) {
+        // Epochs do not tell which is newer: the end of this log may never have been committed.
+        if let Some(mut cluster) = txn.row::<ClusterState>(&key)? {
             if let Some(token) = &self.admin_token {
                 set_admin_token(&mut cluster, token);
             }

@@ -590,21 +590,14 @@ fn nothing_comes_before_the_plan() {
 #[test]
 fn a_recovery_from_an_old_copy_revives_no_ended_token() {
     let token = AdminToken::from_random([7; 32]);
-    for (epoch, is_newer) in [(1, false), (2, true)] {
-        let (meta, admin_token) = (Meta::of(3), Some(token.clone()));
-        let mut txn = Txn::new(&meta.0, HOME);
-        let heard = Recovering {
-            epoch,
-            admin_token,
-            active_level: 2,
-        };
-        heard.renumber(&mut txn, 1, None).unwrap();
-        let cluster: ClusterState = txn.row(&Key::Cluster(HOME)).unwrap().unwrap();
-        assert_eq!(cluster.epoch, 1 + AHEAD);
-        assert_eq!(
-            cluster.admin_token_hash == token.hash().as_bytes()[..],
-            is_newer
-        );
-        assert_eq!(cluster.active_level == 2, is_newer);
-    }
+    let meta = Meta::of(3);
+    let mut txn = Txn::new(&meta.0, HOME);
+    let heard = Recovering {
+        admin_token: Some(token.clone()),
+        active_level: 2,
+    };
+    heard.renumber(&mut txn, 1, None).unwrap();
+    let cluster: ClusterState = txn.row(&Key::Cluster(HOME)).unwrap().unwrap();
+    assert_eq!((cluster.epoch, cluster.active_level), (1 + AHEAD, 2));
+    assert_eq!(cluster.admin_token_hash, token.hash().as_bytes()[..]);
 }

@@ -110,7 +110,6 @@ impl Replicas {
         let heard = self.context.placement();
         let machine = match shard {
             ShardId::META => Arc::new(Recovering {
-                epoch: heard.epoch,
                 admin_token: heard.admin_token.clone(),
                 active_level: heard.active_level,
             }),
