@@ -9,6 +9,9 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Lab, POLL_INTERVAL, RECOVERY_LIMIT};
 
+/// The id of the shard "meta" in a status.
+const META: u32 = u32::MAX;
+
 impl Lab {
     /// The shard of a user.
     #[must_use]
@@ -49,6 +52,23 @@ impl Lab {
             sleep(POLL_INTERVAL).await;
         }
         bail!("shard {shard} has no leader after {RECOVERY_LIMIT:?}")
+    }
+
+    /// The nodes that hold a replica of the shard "meta", its leader first.
+    ///
+    /// # Errors
+    /// When the cluster does not answer, or the shard has no leader.
+    pub async fn holders_of_meta(&self) -> Result<Vec<u16>> {
+        let status = self.admin()?.status().await?;
+        let leader = self.leader_in(&status, META).context("no leader")?;
+        let mut holders = vec![leader];
+        let meta = status.shards.iter().filter(|shard| shard.id == META);
+        for replica in meta.flat_map(|shard| &shard.replicas) {
+            let node = status.nodes.iter().find(|node| node.id == replica.node);
+            let k = node.and_then(|node| self.number_of(&node.name));
+            holders.extend(k.filter(|k| *k != leader));
+        }
+        Ok(holders)
     }
 
     /// The nodes that hold a replica of each user shard.

@@ -1,8 +1,9 @@
 //! Administrative calls: their error codes, their token, and their log.
 
 use std::fs;
+use std::path::Path;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use roost_chaos_tests::cli::{self, Cli};
 use roost_chaos_tests::lab::{Lab, Setup, until};
 use roost_client::{Admin, AdminError, Code, Credentials, Refusal};
@@ -17,6 +18,15 @@ fn refused<T>(answer: Result<T, AdminError>) -> Result<Refusal> {
     let error = answer.err().context("the call was not refused")?;
     let refusal = error.refusal().cloned();
     refusal.with_context(|| format!("the error is not from a server: {error}"))
+}
+
+/// Waits until a node has written another admin token than `old` to its file.
+async fn new_token(file: &Path, old: &str) -> Result<String> {
+    until(LIMIT, "a new token", async || {
+        let token = fs::read_to_string(file)?;
+        Ok(Some(token.trim().to_owned()).filter(|token| token != old))
+    })
+    .await
 }
 
 /// Goal: each refused administrative call has a stable code and says whether a retry makes sense, as in a session. Method:
@@ -85,11 +95,7 @@ async fn the_admin_token_is_changed_on_all_nodes() -> Result<()> {
         .expect(cli::OK)?;
     lab.restart(3).await?;
     for node in lab.cluster.nodes() {
-        let token = until(LIMIT, "a new token", async || {
-            let token = fs::read_to_string(node.admin_token_file())?;
-            Ok(Some(token.trim().to_owned()).filter(|token| *token != leaked))
-        });
-        let token = token.await?;
+        let token = new_token(&node.admin_token_file(), &leaked).await?;
         ensure!(!changed.stdout.contains(&token));
         Admin::new(vec![node.admin_url()], &token)?.status().await?;
         let thief = Admin::new(vec![node.admin_url()], &leaked)?;
@@ -125,5 +131,54 @@ async fn the_admin_token_is_changed_on_all_nodes() -> Result<()> {
         listed.contains(&format!("{ANN} {name} ")),
         "{name} in {listed}"
     );
+    lab.pass().await
+}
+
+/// Goal: a recovery of "meta" does not bring back a token that was ended. Method: four nodes. The leader of "meta" dies, the token is
+/// changed, and the other two replicas are lost. The fourth node, which has no replica, recovers the shard from the former leader.
+#[tokio::test]
+async fn a_recovery_does_not_bring_back_an_ended_token() -> Result<()> {
+    let mut lab = Lab::start(Setup::nodes(4).shards(1).alone()).await?;
+    let holders = until(LIMIT, "a leader of meta", async || {
+        Ok(lab.holders_of_meta().await.ok())
+    });
+    let holders = holders.await?;
+    let [stale, second, third] = holders[..] else {
+        bail!("meta is on {holders:?}");
+    };
+    let witness = (1..=4).find(|k| !holders.contains(k));
+    let witness = lab.cluster.node(witness.context("no fourth node")?);
+    let (url, file) = (witness.admin_url(), witness.admin_token_file());
+    let roost = Cli::new(&lab.cluster, lab.directory())?
+        .admin_through(&url)
+        .token(Some(file.clone()));
+    let leaked = lab.cluster.admin_token()?;
+
+    lab.kill(stale).await?;
+    let change = roost.run(&["admin-token", "change"]).await?;
+    change.expect(cli::OK)?;
+    let token = new_token(&file, &leaked).await?;
+    lab.kill(second).await?;
+    lab.kill(third).await?;
+    lab.cluster.node_mut(stale).start()?;
+
+    let lost = format!("node-{second},node-{third}");
+    let recover = ["shard", "recover", "all", "--lost", &lost];
+    until(LIMIT, "a recovery", async || {
+        let words = [&recover[..], &["--accept-data-loss"]].concat();
+        Ok((roost.run(&words).await?.code == cli::OK).then_some(()))
+    })
+    .await?;
+    for url in [url, lab.cluster.node(stale).admin_url()] {
+        // Only a node that has the recovered state tells of the recovery.
+        let admin = Admin::new(vec![url.clone()], &token)?;
+        until(LIMIT, "the recovered state, by the new token", async || {
+            let status = admin.status().await.ok();
+            Ok(status.filter(|status| !status.recoveries.is_empty()))
+        })
+        .await?;
+        let thief = Admin::new(vec![url], &leaked)?;
+        ensure!(refused(thief.status().await)?.code == Code::Unauthenticated);
+    }
     lab.pass().await
 }
