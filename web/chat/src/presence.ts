@@ -16,8 +16,10 @@ export function usePresence(): void {
     const tell = (): void => roost.present(document.visibilityState === 'visible')
     tell()
     document.addEventListener('visibilitychange', tell)
-    const agreement = new Agreement(roost)
+    let agreement = new Agreement(roost)
     const end = roost.subscribe((change) => {
+      // The next session may be with a cluster that was restored, and has forgotten what was said.
+      if (change.is === 'connection' && change.state.is !== 'online') agreement = new Agreement(roost)
       if (change.is === 'changed' || change.is === 'connection') void agreement.check()
     })
     return () => {
@@ -27,7 +29,7 @@ export function usePresence(): void {
   }, [roost])
 }
 
-/** Asks and answers each person once. */
+/** Asks and answers each person once in a session. */
 class Agreement {
   readonly #said = new Set<string>()
 
@@ -46,7 +48,7 @@ class Agreement {
     const what = `${user} ${step}`
     if (this.#said.has(what)) return
     this.#said.add(what)
-    // It is said again after the next start.
+    // It is said again in the next session.
     await this.roost.accounts.subscribe({ user, step }).catch(() => {})
   }
 }

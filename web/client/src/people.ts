@@ -1,9 +1,12 @@
-/** The names and pictures of people and groups. They are asked for when they are read, many in one call. */
+/** The names and pictures of people and groups, and contacts that are stale. They are asked for when they are read, many in one call. */
 
+import { create } from '@bufbuild/protobuf'
 import { type Calls, Refusal } from './accounts.js'
 import { copied } from './core/body.js'
+import { keepContact } from './core/inbox.js'
 import { isGroup, type Person, ROOST_CHAT, type Writer } from './core/store.js'
 import type { Profile } from './gen/roost/accounts/v1/accounts_pb.js'
+import { ContactSchema } from './gen/roost/v1/messaging_pb.js'
 
 /** How long a name and picture are shown before they are asked for again. */
 const AGE_MAX_MS = 24 * 60 * 60 * 1000
@@ -23,12 +26,14 @@ export class People {
   readonly #wanted = new Set<string>()
   #timer?: ReturnType<typeof setTimeout>
   #isBusy = false
+  #areContactsWanted = false
 
   constructor(private readonly options: PeopleOptions) {}
 
   /** Asks for a name and picture, if they are missing or old. */
   want(id: string, known: Person | undefined): void {
-    if (!id || id === ROOST_CHAT || (known && Date.now() - known.atMs < AGE_MAX_MS)) return
+    if (!id || id === ROOST_CHAT || (known && !known.isStale && Date.now() - known.atMs < AGE_MAX_MS)) return
+    if (known?.isStale) this.#areContactsWanted = true
     this.#wanted.add(id)
     this.wake()
   }
@@ -50,6 +55,7 @@ export class People {
     const ids = [...this.#wanted].slice(0, BATCH_MAX)
     let pauseMs = PAUSE_MS
     try {
+      if (this.#areContactsWanted) await this.#learnContacts(ids)
       const learned = await this.#learn(ids)
       for (const id of learned) this.#wanted.delete(id)
       if (learned.length > 0) pauseMs = 0
@@ -63,6 +69,18 @@ export class People {
     for (const id of ids) if (this.#wanted.delete(id)) this.#wanted.add(id)
     this.#isBusy = false
     this.wake(pauseMs)
+  }
+
+  /** A contact that a notice has renewed during the call is newer than the list, and stays. */
+  async #learnContacts(chats: string[]): Promise<void> {
+    const { contacts } = await this.options.calls.listContacts({})
+    const listed = new Map(contacts.map((contact) => [contact.user, contact]))
+    await this.options.write(chats, async (rows) => {
+      for (const { id, isStale } of await rows.scan('people')) {
+        if (isStale) await keepContact(rows, listed.get(id) ?? create(ContactSchema, { user: id }))
+      }
+    })
+    this.#areContactsWanted = false
   }
 
   /** Returns the ids that the server has answered for. */

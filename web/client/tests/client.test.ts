@@ -6,7 +6,7 @@ import { create, fromBinary, toBinary } from '@bufbuild/protobuf'
 import { type Options, type Roost, roostId, userOf } from '../src/client.js'
 import { textOf } from '../src/core/body.js'
 import { keep, type Store } from '../src/core/store.js'
-import { GetProfilesRequestSchema, ProfilesSchema, TokenLoginRequestSchema, TokenLoginResponseSchema } from '../src/gen/roost/accounts/v1/accounts_pb.js'
+import { ContactListSchema, GetProfilesRequestSchema, ProfilesSchema, TokenLoginRequestSchema, TokenLoginResponseSchema } from '../src/gen/roost/accounts/v1/accounts_pb.js'
 import { Code } from '../src/gen/roost/v1/messaging_pb.js'
 import { openIndexedDb } from '../src/indexeddb.js'
 import { soleOwner, type Told } from '../src/owner.js'
@@ -158,6 +158,26 @@ test('names are asked for 100 at once, and missing ones again', async (test, ser
   await server.welcome()
   await until(roost, async () => (await store.read((rows) => rows.scan('people'))).length === 121)
   assert.deepEqual(asked, [100, 30])
+})
+
+test('after a restoration the device learns anew who sees it online', async (test, server) => {
+  answerCalls(test, (url) =>
+    url.endsWith('/ListContacts')
+      ? toBinary(ContactListSchema, create(ContactListSchema, { contacts: [{ user: 'carol', isSeen: true }] }))
+      : toBinary(ProfilesSchema, create(ProfilesSchema, { profiles: { [BOB]: {} } })),
+  )
+  // Since the backup, Ann has allowed it to Bob, and withdrawn it from Carol.
+  const store = await signedUp()
+  await store.write(async (rows) => {
+    rows.put('people', { id: BOB, name: 'Bob', atMs: Date.now(), sees: true, isSeen: true })
+    rows.put('people', { id: 'carol', name: 'Carol', atMs: Date.now(), sees: false, isSeen: false })
+  })
+  const roost = await server.open(test, store)
+  const socket = await server.welcome()
+  socket.say({ case: 'entries', value: { incarnation: 1n, skipped: [{ first: 1n, last: 2n ** 47n }] } })
+  await until(roost, async () => (await roost.chat(BOB)).person?.sees === false)
+  const people = await store.read((rows) => rows.scan('people'))
+  assert.deepEqual(people.map(({ id, isSeen, isStale }) => [id, isSeen, isStale]), [[BOB, undefined, undefined], ['carol', true, undefined]])
 })
 
 test('a call goes to the next node when one is frozen, and the next call begins there', async (test, server) => {

@@ -64,7 +64,11 @@ export async function takeEntries(rows: Writer, account: Account, frame: Entries
     if (chat) chats.push(chat)
   }
   for (const range of frame.skipped) last = Math.max(last, Number(range.last))
-  for (const gap of gapsOf(frame, before?.seq ?? 0)) chats.push(await showGap(rows, gap.last - gap.first >= LEAP_SEQS_MIN, nowMs))
+  for (const gap of gapsOf(frame, before?.seq ?? 0)) {
+    const isLeap = gap.last - gap.first >= LEAP_SEQS_MIN
+    await markContactsStale(rows, isLeap)
+    chats.push(await showGap(rows, isLeap, nowMs))
+  }
   const cursor = { incarnation, seq: last }
   keep(rows, 'cursor', cursor)
   return { cursor, chats, unmarked }
@@ -72,10 +76,17 @@ export async function takeEntries(rows: Writer, account: Account, frame: Entries
 
 /** Stores what the server knows about this user and another person. */
 export async function keepContact(rows: Writer, { user, sees, asks, isSeen, isAsked }: Contact): Promise<string> {
-  const person = (await rows.get('people', user)) ?? { id: user, name: '', atMs: 0 }
+  const { isStale: _, ...person } = (await rows.get('people', user)) ?? { id: user, name: '', atMs: 0 }
   const wasSeen = person.isSeen !== undefined
   rows.put('people', { ...person, sees, hasAsked: asks, asks: isAsked, isSeen: isSeen || wasSeen ? isSeen : undefined })
   return user
+}
+
+/** A permission that a leap has undone counts as never given, not as withdrawn. */
+async function markContactsStale(rows: Writer, isLeap: boolean): Promise<void> {
+  for (const person of await rows.scan('people')) {
+    if (person.sees !== undefined) rows.put('people', { ...person, isStale: true, isSeen: isLeap && person.isSeen ? undefined : person.isSeen })
+  }
 }
 
 /** One entry on its way into the store. Its methods return the chat that has changed. */

@@ -257,6 +257,8 @@ export interface Person {
   asks?: boolean
   /** The person sees when this user is online. Unset until that was first allowed. */
   isSeen?: boolean
+  /** The server may know better about these four, because entries are missing from the queue or a restoration has undone changes. */
+  isStale?: boolean
 }
 
 export type Value = { [Name in keyof Values]: { name: Name; value: Values[Name] } }[keyof Values]
