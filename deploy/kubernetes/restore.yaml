@@ -2,10 +2,14 @@
 # the secrets roost-bucket and roost-backup. Set the image, the size of the volume and the settings below, and then:
 #
 #   kubectl --namespace roost apply --filename deploy/kubernetes/restore.yaml
-#   kubectl --namespace roost logs --follow job/roost-restore
+#   kubectl --namespace roost logs --follow job/roost-restore     # again, if it says that the container is waiting to start
+#
+# When it has printed "restored backup":
+#
 #   kubectl --namespace roost delete job roost-restore
 #
-# Then create the cluster as always. The other pods join the first one.
+# Then create the cluster as always, and apply backup.yaml again. The other pods join the first one. They are ready before they have
+# their replicas: `roost status` shows how far they are.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
