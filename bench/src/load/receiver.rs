@@ -97,6 +97,7 @@ impl Receiver {
                 incarnation: entries.incarnation,
                 seq: self.last_seq,
             }),
-        }))
+        }));
+        Ok(())
     }
 }

@@ -96,7 +96,7 @@ impl Sender {
         loop {
             if due.is_none() {
                 while self.under_way < window && self.left != Some(0) {
-                    self.send(Instant::now())?;
+                    self.send(Instant::now());
                 }
             }
             if self.under_way == 0 && self.left == Some(0) {
@@ -104,13 +104,13 @@ impl Sender {
             }
             tokio::select! {
                 frame = self.session.next() => self.on_frame(frame?)?,
-                next = next_due(&mut due), if self.under_way < window => self.send(next?)?,
+                next = next_due(&mut due), if self.under_way < window => self.send(next?),
                 () = tokio::time::sleep_until(self.resume_at.into()), if !self.stalled.is_empty() => self.resend()?,
             }
         }
     }
 
-    fn send(&mut self, due: Instant) -> Result<()> {
+    fn send(&mut self, due: Instant) {
         let to = match self.group {
             Some(_) => GROUP,
             None => self.recipients.next(),
@@ -122,13 +122,12 @@ impl Sender {
             .or_insert_with(Conversation::new);
         self.under_way += 1;
         self.left = self.left.map(|left| left - 1);
-        match conversation.push(Uuid::new_v4(), sent_at_ms, due) {
-            Some(message) => self.transmit(to, message),
-            None => Ok(()),
+        if let Some(message) = conversation.push(Uuid::new_v4(), sent_at_ms, due) {
+            self.transmit(to, message);
         }
     }
 
-    fn transmit(&self, to: u32, message: Message) -> Result<()> {
+    fn transmit(&self, to: u32, message: Message) {
         let seed = message.id.as_u128() as u64;
         let body = self
             .recorder
@@ -146,16 +145,16 @@ impl Sender {
             urgent: false,
             about: None,
             status_of: None,
-        }))
+        }));
     }
 
     fn resend(&mut self) -> Result<()> {
         for to in std::mem::take(&mut self.stalled) {
             let conversation = self.conversations.get_mut(&to).context("it was stalled")?;
             let again: Vec<_> = conversation.resend().collect();
-            again
-                .into_iter()
-                .try_for_each(|message| self.transmit(to, message))?;
+            for message in again {
+                self.transmit(to, message);
+            }
         }
         Ok(())
     }
@@ -222,8 +221,10 @@ impl Sender {
             .iter()
             .map(|receipt| receipt.revision)
             .max();
-        let ack = |revision| self.session.send(Out::ReceiptAck(ReceiptAck { revision }));
-        newest.map_or(Ok(()), ack)
+        if let Some(revision) = newest {
+            self.session.send(Out::ReceiptAck(ReceiptAck { revision }));
+        }
+        Ok(())
     }
 
     /// The recipient with this address.

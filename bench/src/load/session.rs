@@ -123,12 +123,9 @@ impl Session {
         self.clock.time_ms + u64::try_from(since).unwrap_or(u64::MAX)
     }
 
-    /// # Errors
-    /// When the session has ended.
-    pub(crate) fn send(&self, out: Out) -> Result<()> {
-        self.outbound
-            .send(frame(out))
-            .context("the session is over")
+    /// Queues a frame. If the session has ended, the frame is dropped, and [`Session::next`] fails with the server's reason.
+    pub(crate) fn send(&self, out: Out) {
+        let _ = self.outbound.send(frame(out));
     }
 
     /// The next frame. Cancel-safe.
