@@ -12,6 +12,8 @@ const SECONDS: u64 = 100;
 /// Clients that are sent away for each one too many, before the node gives up. Of three nodes, a load balancer chooses this one again
 /// for a third of the clients, and some of the others come from nodes that send clients away, too.
 const TRIES: u64 = 4;
+/// Seconds for which a surplus is ignored. If all clients leave and come back at once, other nodes may count in between and this one not.
+const PATIENCE_SECONDS: u64 = 5;
 
 /// What a node has done so far about its surplus.
 #[derive(Debug, Default)]
@@ -20,6 +22,8 @@ pub(super) struct Balance {
     surplus: u64,
     /// The clients sent away since then.
     sent_away: u64,
+    /// The seconds since then.
+    seconds: u64,
 }
 
 /// This node's sessions in each of the last seconds, the oldest first.
@@ -45,6 +49,10 @@ impl Balance {
             *self = Self::default();
             return 0;
         }
+        self.seconds += 1;
+        if self.seconds <= PATIENCE_SECONDS {
+            return 0;
+        }
         self.surplus = self.surplus.max(surplus);
         let left = (TRIES * self.surplus).saturating_sub(self.sent_away);
         let now = surplus.div_ceil(SECONDS).min(left);
@@ -68,6 +76,15 @@ mod tests {
             let reported = 1_000 * second.saturating_sub(2);
             let own = recent.note(1_000 * second);
             assert_eq!(balance.next(own, &[reported; 2]), 0, "second {second}");
+        }
+    }
+
+    /// Regression: the other nodes had counted their sessions in a short moment without clients.
+    #[test]
+    fn no_client_is_sent_away_for_a_short_dip_of_the_others() {
+        let mut balance = Balance::default();
+        for reported in [333, 0, 0, 120, 333].repeat(3) {
+            assert_eq!(balance.next(333, &[reported; 2]), 0);
         }
     }
 
@@ -122,10 +139,14 @@ mod tests {
 
     #[test]
     fn few_sessions_stay_where_they_are() {
-        let mut balance = Balance::default();
-        assert_eq!(balance.next(75, &[0, 0]), 0);
-        assert_eq!(balance.next(5_000, &[]), 0, "there is no other node");
-        assert_eq!(balance.next(1_100, &[1_000, 1_000]), 0);
-        assert_eq!(balance.next(200, &[0, 0]), 2);
+        let sent_away = |own, others: &[u64]| -> u64 {
+            let mut balance = Balance::default();
+            let seconds = 0..=PATIENCE_SECONDS;
+            seconds.map(|_| balance.next(own, others)).sum()
+        };
+        assert_eq!(sent_away(75, &[0, 0]), 0);
+        assert_eq!(sent_away(5_000, &[]), 0, "there is no other node");
+        assert_eq!(sent_away(1_100, &[1_000, 1_000]), 0);
+        assert_eq!(sent_away(200, &[0, 0]), 2);
     }
 }
