@@ -1,12 +1,12 @@
 // The SDK as a device of the fault tests. chaos-tests/src/workload/sdk starts it, kills it, and records what its store shows.
 //
 // Each line of standard input is `{ text, from }`: it sends `text`, if there is one, and prints the stored messages from the order
-// `from` on, in one line.
+// `from` on, in one line. The line also says whether the user was told that the server may have lost messages.
 
 import { existsSync } from 'node:fs'
 import { createInterface } from 'node:readline'
 import tls from 'node:tls'
-import { open, openLog, textOf } from 'roost-client/node'
+import { open, openLog, ROOST_CHAT, textOf } from 'roost-client/node'
 
 const { path, nodes, credentials, chat } = JSON.parse(process.env.ROOST_DEVICE)
 
@@ -25,7 +25,9 @@ const roost = await open(path, nodes)
 for await (const line of createInterface(process.stdin)) {
   const { text, from } = JSON.parse(line)
   if (text) await roost.send(chat, text)
-  const messages = await roost.messagesFrom(chat, from, Infinity)
-  console.log(JSON.stringify(messages.map(({ order, id, content, place, sent }) => ({ order, id, text: textOf(content), place, sent }))))
+  const stored = await roost.messagesFrom(chat, from, Infinity)
+  const messages = stored.map(({ order, id, content, place, sent }) => ({ order, id, text: textOf(content), place, sent }))
+  const notices = await roost.messagesFrom(ROOST_CHAT, 0, Infinity)
+  console.log(JSON.stringify({ messages, is_told_of_loss: notices.some(({ content }) => content.isLoss) }))
 }
 roost.close()

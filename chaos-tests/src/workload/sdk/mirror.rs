@@ -4,9 +4,12 @@
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use super::program::{Sent, Stored};
+use super::program::{Sent, Shown, Stored};
 use super::text;
 use crate::history::{ClientRun, Device, Digest, Event, History, Place, Tick};
+
+/// A recovery leaps over at least so many seqs.
+const LEAP_SEQS_MIN: u64 = 1 << 31;
 
 /// The messages that the store has shown so far.
 pub(super) struct Mirror {
@@ -49,14 +52,14 @@ impl Mirror {
         self.done = 0;
     }
 
-    /// Records what is new in `stored`, the messages from [`Mirror::open_from`] on.
-    pub(super) fn take(&mut self, stored: Vec<Stored>) -> Result<()> {
+    /// Records what is new in `shown`, which has the messages from [`Mirror::open_from`] on.
+    pub(super) fn take(&mut self, shown: Shown) -> Result<()> {
         let mut known = self.messages.split_off(self.done).into_iter();
-        for message in stored {
+        for message in shown.messages {
             match (known.next(), message.sent) {
                 (Some(before), _) => self.compare(&before, &message)?,
                 (None, Some(_)) => self.write(&message)?,
-                (None, None) => self.receive(&message)?,
+                (None, None) => self.receive(&message, shown.is_told_of_loss)?,
             }
             self.messages.push(message);
         }
@@ -144,8 +147,20 @@ impl Mirror {
         Ok(())
     }
 
-    fn receive(&mut self, message: &Stored) -> Result<()> {
+    /// The store does not say which seqs were skipped. So its notice of a loss counts for the leap of a recovery, and for no smaller gap.
+    fn receive(&mut self, message: &Stored, is_told_of_loss: bool) -> Result<()> {
         let (client, place) = (self.client, message.place.context("no place")?);
+        if let Some(before) = self.last_received
+            && is_told_of_loss
+            && place.seq > before.seq + LEAP_SEQS_MIN
+        {
+            let seq = before.seq + 1;
+            self.history.record(Event::Skipped {
+                client,
+                first: Place { seq, ..before },
+                last: place.seq - 1,
+            });
+        }
         self.history.record(Event::Delivered {
             client,
             place,

@@ -16,6 +16,14 @@ use crate::workload::PATIENCE;
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../web/tests/chaos.mjs");
 
+/// What the store of the SDK shows.
+#[derive(Debug, Deserialize)]
+pub(super) struct Shown {
+    pub(super) messages: Vec<Stored>,
+    /// The user was told that the server may have lost messages, as after a recovery.
+    pub(super) is_told_of_loss: bool,
+}
+
 /// A message in the store of the SDK.
 #[derive(Debug, PartialEq, Eq, Deserialize)]
 pub(super) struct Stored {
@@ -98,7 +106,7 @@ impl Process {
     }
 
     /// The answer to [`Process::ask`].
-    pub(super) async fn stored(&mut self) -> Result<Vec<Stored>> {
+    pub(super) async fn stored(&mut self) -> Result<Shown> {
         let line = within(PATIENCE, "an answer of Node.js", self.output.next_line()).await??;
         let line = line.context("Node.js has ended; `cargo xtask web` builds the SDK")?;
         Ok(serde_json::from_str(&line)?)
