@@ -3,6 +3,7 @@
 use axum::body::Body;
 use bytes::{BufMut as _, Bytes};
 use prost::Message as _;
+use roost::accounts::phone;
 use roost::auth::{AdminToken, admin_is_welcome};
 use roost::types::{UserId, check_device_name, check_message_id};
 use roost_proto::codec::SmallBuffers;
@@ -176,19 +177,9 @@ pub(crate) fn names(input: &[u8]) {
         assert!(check_message_id(text).is_ok(), "a user id holds no NUL");
     }
     assert!(check_device_name(text).is_err() || !text.contains('/'));
-    // People write numbers with spaces and brackets. A number that this library calls valid may still be too long for a user id.
-    if let Some(user) = normal(text)
-        && UserId::is_valid(&user)
-    {
-        assert_eq!(normal(&user), Some(user));
+    if let Some(user) = phone::parse(text, None) {
+        assert_eq!(phone::parse(user.as_str(), None).as_ref(), Some(&user));
     }
-}
-
-/// A number that its country can have, in the form of a user id. Other numbers may have zeros of which each call removes one.
-fn normal(text: &str) -> Option<String> {
-    let number = phonenumber::parse(None, text).ok()?;
-    let user = number.format().mode(phonenumber::Mode::E164).to_string();
-    number.is_valid().then_some(user)
 }
 
 pub(crate) fn names_seeds() -> Vec<Vec<u8>> {
@@ -197,6 +188,7 @@ pub(crate) fn names_seeds() -> Vec<Vec<u8>> {
         "+49 (151) 123-45678",
         "+1 202 555 0100 ext. 7",
         "tel:+12025550100;ext=7",
+        "+598 (00000400000000",
         "billing.de_1-x",
     ];
     names.map(|name| name.as_bytes().to_vec()).to_vec()

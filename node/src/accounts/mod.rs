@@ -12,7 +12,7 @@ mod groups;
 mod key_set;
 mod limits;
 mod login;
-mod phone;
+pub mod phone;
 pub(crate) mod published;
 mod services;
 mod sign_up;

@@ -29,8 +29,16 @@ pub(super) fn country_of(user: &UserId) -> Option<Country> {
 
 /// Reads a number with its calling code, or as it is dialled in `country`, and returns it in the form of user ids (E.164). Returns
 /// `None` if its country has no numbers of this form. A number that is not assigned is accepted: this program's list of assigned
-/// numbers may be older than the number.
-pub(super) fn parse(text: &str, country: Option<Country>) -> Option<UserId> {
+/// numbers may be older than the number. The result, read again, is the same user.
+#[must_use]
+pub fn parse(text: &str, country: Option<Country>) -> Option<UserId> {
+    let user = parse_once(text, country)?;
+    // The library removes one of several leading zeros in each call.
+    let is_stable = user.as_str() == text || parse_once(user.as_str(), None)? == user;
+    is_stable.then_some(user)
+}
+
+fn parse_once(text: &str, country: Option<Country>) -> Option<UserId> {
     // Copied numbers contain invisible characters, such as marks for the direction of text. These and spaces are ignored.
     let is_kept = |letter: &char| letter.is_ascii() || letter.is_alphanumeric();
     let text: String = text.chars().filter(is_kept).collect();
@@ -136,6 +144,7 @@ mod tests {
             "+1202555010",
             "+999123456789",
             "+12025550100 ext. 5",
+            "+598 00000400000000",
         ] {
             assert_eq!(user(text), None, "{text}");
         }
