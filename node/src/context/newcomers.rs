@@ -11,9 +11,10 @@ use crate::types::NodeId;
 
 /// Maximum number of nodes that wait here. The others wait for their turn.
 const NEWCOMERS_MAX: usize = 64;
-/// A node that has not asked for this long no longer waits here. It may run with its old disk again, which must not be given up
-/// for it.
+/// A node that has not asked for this long no longer waits here.
 const ASKS_WITHIN: Duration = Duration::from_secs(3);
+/// How often [`Newcomers::asks_again`] looks.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The nodes that have introduced themselves to this node and are not of its cluster. Each asks again until the meta shard
 /// has admitted it.
@@ -61,6 +62,19 @@ impl Newcomers {
         waiting.map(|newcomer| newcomer.record.clone()).collect()
     }
 
+    /// Waits until a node asks once more. Returns `false` if it no longer waits here: its host may run with the old disk again.
+    pub async fn asks_again(&self, node: NodeId) -> bool {
+        let since = Instant::now();
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            match self.0.lock().get(&node).filter(|it| it.still_asks()) {
+                Some(newcomer) if newcomer.asked > since => return true,
+                Some(_) => {}
+                None => return false,
+            }
+        }
+    }
+
     /// Notes the answer for a node: `None` if it was admitted, otherwise the reason.
     pub fn answer(&self, node: NodeId, refusal: Option<String>) {
         let mut waiting = self.0.lock();
@@ -81,6 +95,20 @@ mod tests {
 
     fn node(seed: u8) -> NodeId {
         NodeId::from_random([seed; 16])
+    }
+
+    /// Regression: a node's old disk was back, and was given up for the request of an empty one that had ended a second before.
+    #[tokio::test(start_paused = true)]
+    async fn an_earlier_request_does_not_show_that_a_node_still_runs() {
+        let newcomers = Newcomers::default();
+        let ask = || newcomers.ask(node(1), NodeRecord::default());
+        ask();
+        let (asks, _) = tokio::join!(newcomers.asks_again(node(1)), async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            ask()
+        });
+        assert!(asks);
+        assert!(!newcomers.asks_again(node(1)).await);
     }
 
     #[tokio::test(start_paused = true)]

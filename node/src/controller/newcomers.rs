@@ -23,7 +23,7 @@ impl Controller {
         let Ok(id) = NodeId::parse(&record.id) else {
             return;
         };
-        let refusal = self.admit(record).await.err();
+        let refusal = self.admit(id, record).await.err();
         if refusal.is_none() {
             tracing::info!(node = %id, name = record.name, address = record.peer_address, "a new node joins the cluster");
             self.refresh().await;
@@ -31,9 +31,9 @@ impl Controller {
         self.context.newcomers.answer(id, refusal);
     }
 
-    async fn admit(&self, record: &NodeRecord) -> Result<(), String> {
+    async fn admit(&self, id: NodeId, record: &NodeRecord) -> Result<(), String> {
         if let Some((former, name)) = self.former(record) {
-            self.give_up(former, &name, record).await?;
+            self.give_up(former, &name, id).await?;
         }
         let join = JoinNode {
             node: Some(record.clone()),
@@ -57,12 +57,7 @@ impl Controller {
 
     /// Records that a node's disk is lost, if the node has been silent for long enough and no shard needs the disk. It may be
     /// intact, and only not be mounted.
-    async fn give_up(
-        &self,
-        former: NodeId,
-        name: &str,
-        newcomer: &NodeRecord,
-    ) -> Result<(), String> {
+    async fn give_up(&self, former: NodeId, name: &str, newcomer: NodeId) -> Result<(), String> {
         let known = format!("the cluster knows node {name} at this address with another disk");
         let limit = Duration::from_millis(self.context.config.cluster.replace_after_ms);
         let silence = if former == self.context.me {
@@ -87,7 +82,8 @@ impl Controller {
                  nodes run?"
             ));
         }
-        if !self.context.newcomers.waiting().contains(newcomer) {
+        // Both have one address. So while the newcomer asks, the former node has not started again.
+        if !self.context.newcomers.asks_again(newcomer).await {
             return Err(format!("{known}, which may be back"));
         }
         let lost = SetStanding {
