@@ -146,7 +146,14 @@ fn naming_files(dir: &Path) -> Vec<String> {
         let path = entry.unwrap().path();
         if path.is_dir() {
             found.extend(naming_files(&path));
-        } else if has_ann(&fs::read(&path).unwrap()) {
+            continue;
+        }
+        let content = match fs::read(&path) {
+            // RocksDB deletes obsolete files in the background.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
+            content => content.unwrap(),
+        };
+        if has_ann(&content) {
             found.push(path.file_name().unwrap().to_string_lossy().into_owned());
         }
     }
