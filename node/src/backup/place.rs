@@ -223,7 +223,7 @@ impl Place {
         let Some(root) = &self.directory else {
             return Ok(());
         };
-        // A directory that cannot be listed is missing, or belongs to somebody else.
+        // Errors of `read_dir` are ignored: the directory does not exist yet, or another user owns it.
         let entries = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten();
         let directories = [BACKUPS, FILES]
             .into_iter()

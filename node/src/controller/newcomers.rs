@@ -82,7 +82,7 @@ impl Controller {
                  nodes run?"
             ));
         }
-        // Both have one address. So while the newcomer asks, the former node has not started again.
+        // The newcomer has the former node's address. So while the newcomer asks, the former node has not started again.
         if !self.context.newcomers.asks_again(newcomer).await {
             return Err(format!("{known}, which may be back"));
         }

@@ -48,7 +48,7 @@ class Agreement {
     const what = `${user} ${step}`
     if (this.#said.has(what)) return
     this.#said.add(what)
-    // It is said again in the next session.
+    // A call that fails is repeated in the next session.
     await this.roost.accounts.subscribe({ user, step }).catch(() => {})
   }
 }

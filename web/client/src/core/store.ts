@@ -257,7 +257,7 @@ export interface Person {
   asks?: boolean
   /** The person sees when this user is online. Unset until that was first allowed. */
   isSeen?: boolean
-  /** The server may know better about these four, because entries are missing from the queue or a restoration has undone changes. */
+  /** `sees`, `hasAsked`, `asks` and `isSeen` may be outdated, because the queue had a gap or a restoration has undone changes. */
   isStale?: boolean
 }
 
