@@ -1,4 +1,5 @@
-//! Plays seeds and random changes of them, always the same ones. It needs no special build.
+//! Plays seeds and random changes of them, the same ones for each `PROPTEST_RNG_SEED`. It needs
+//! no special build.
 
 use std::cell::Cell;
 use std::panic;
@@ -26,7 +27,7 @@ pub(crate) fn play(name: &str, read: fn(&[u8]), seeds: &[Vec<u8>], inputs: u32) 
     for seed in seeds {
         try_input(name, read, seed);
     }
-    let mut rng = SmallRng::seed_from_u64(1);
+    let mut rng = SmallRng::seed_from_u64(1 + run_seed());
     for _ in 0..inputs {
         let mut input = pick(seeds, &mut rng).clone();
         for _ in 0..rng.random_range(1..=4) {
@@ -35,6 +36,11 @@ pub(crate) fn play(name: &str, read: fn(&[u8]), seeds: &[Vec<u8>], inputs: u32) 
         input.truncate(INPUT_BYTES_MAX);
         try_input(name, read, &input);
     }
+}
+
+/// Returns the seed of this test run: 0 unless the environment overrides it.
+fn run_seed() -> u64 {
+    std::env::var("PROPTEST_RNG_SEED").map_or(0, |seed| seed.parse().expect("a numeric seed"))
 }
 
 fn pick<'s>(seeds: &'s [Vec<u8>], rng: &mut SmallRng) -> &'s Vec<u8> {

@@ -120,8 +120,12 @@ mod tests {
 
     proptest! {
         /// Goal: two ids of the app never share an account, and none has that of a phone number, a service or a group.
+        ///
+        /// Every generated id fits in 59 bytes: an ASCII character takes up to 3, and U+00E9 takes 8.
         #[test]
-        fn an_id_can_be_read_from_its_account(id in "[a-cA-C0-9_.:+@\\x00\u{e9}]{1,14}") {
+        fn an_id_can_be_read_from_its_account(
+            id in "[a-cA-C0-9_.:+@\\x00]{1,19}|[a-cA-C0-9_.:+@\\x00\u{e9}]{1,7}"
+        ) {
             let account = user(&id)?.to_string();
             prop_assert_eq!(address(&account), format!("user:{id}"));
             prop_assert!(!UserId::is_service(&account) && !UserId::is_group(&account));

@@ -52,6 +52,19 @@ pub(crate) fn count_instructions<T>(work: impl FnOnce() -> T) -> T {
     work()
 }
 
+/// Returns the seed of this test run, for randomized tests that do not use proptest. It is 0
+/// unless the environment overrides it, as `cargo xtask test --full` does.
+pub(crate) fn seed() -> u64 {
+    std::env::var("PROPTEST_RNG_SEED").map_or(0, |seed| seed.parse().expect("a numeric seed"))
+}
+
+/// Goal: property tests never draw a seed of their own, which would make a run unrepeatable.
+#[test]
+fn property_tests_use_the_seed_of_the_run() {
+    use proptest::test_runner::{Config, RngSeed};
+    assert_eq!(Config::default().rng_seed, RngSeed::Fixed(seed()));
+}
+
 /// A node by its number.
 pub(crate) fn node(number: u8) -> NodeId {
     NodeId::from_random([number; 16])

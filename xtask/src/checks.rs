@@ -4,6 +4,7 @@
 //! compiled code. A failed check does not stop the checks after it, but tests are left out when the build fails.
 
 use std::fs;
+use std::hash::{BuildHasher as _, RandomState};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -47,6 +48,9 @@ const WITHOUT_ROOT: &str =
 /// How long libFuzzer runs for each target in the full run. The unit tests play fixed inputs in every run.
 const FUZZ_SECONDS: u64 = 30;
 
+/// Environment variable with the seed of randomized tests. `.cargo/config.toml` sets the default.
+const SEED_VARIABLE: &str = "PROPTEST_RNG_SEED";
+
 struct Done {
     name: &'static str,
     took: Duration,
@@ -61,6 +65,8 @@ struct Done {
 pub(crate) fn run_all(workspace: &Workspace, full: bool) -> Result<bool> {
     // A plain `cargo build` before any xtask has compiled it.
     let before = rocksdb::compiled(&workspace.target).len();
+    let seed = full.then(random_seed);
+    print_seed(seed);
     let mut done = vec![
         check("format", || {
             run(workspace.cargo().args(["fmt", "--all", "--check"]))
@@ -76,7 +82,7 @@ pub(crate) fn run_all(workspace: &Workspace, full: bool) -> Result<bool> {
         let processes = integration_tests(&workspace.root.join(PROCESS_TESTS))?;
         let others = other_integration_tests(workspace)?;
         done.push(check("unit and property tests", || {
-            unit_tests(workspace, &others)
+            unit_tests(workspace, &others, seed)
         }));
         done.push(check("web", || web::test(workspace)));
         done.push(check("instruction counts", || counts::check(workspace)));
@@ -85,7 +91,7 @@ pub(crate) fn run_all(workspace: &Workspace, full: bool) -> Result<bool> {
         done.push(check("documentation tests", || {
             documentation_tests(workspace)
         }));
-        done.push(check("simulation", || simulation(workspace, full)));
+        done.push(check("simulation", || simulation(workspace, seed)));
         done.push(check("teeth", || node_tests(workspace, TEETH, &[])));
         done.push(check("process tests", || {
             process_tests(workspace, processes, full)
@@ -104,7 +110,19 @@ pub(crate) fn run_all(workspace: &Workspace, full: bool) -> Result<bool> {
         Ok(())
     }));
     summarise(&done);
+    print_seed(seed);
     Ok(done.iter().all(|check| check.passed))
+}
+
+/// Returns a 32-bit seed, so that tests can add offsets to it without overflow.
+fn random_seed() -> u64 {
+    RandomState::new().hash_one(()) >> 32
+}
+
+fn print_seed(seed: Option<u64>) {
+    if let Some(seed) = seed {
+        println!("random seed {seed}; repeat the unit tests with {SEED_VARIABLE}={seed}");
+    }
 }
 
 fn check(name: &'static str, body: impl FnOnce() -> Result<()>) -> Done {
@@ -160,8 +178,9 @@ fn build(workspace: &Workspace) -> Result<()> {
     run(build.args(["--profile", PROFILE, "--all-targets"]))
 }
 
-fn unit_tests(workspace: &Workspace, integration: &[String]) -> Result<()> {
+fn unit_tests(workspace: &Workspace, integration: &[String], seed: Option<u64>) -> Result<()> {
     let mut tests = tests(workspace);
+    tests.envs(seed.map(|seed| (SEED_VARIABLE, seed.to_string())));
     choose(tests.args(["--lib", "--bins"]), integration);
     run(tests.args(["--", "--skip", SIMULATION, "--skip", TEETH]))
 }
@@ -172,10 +191,12 @@ fn documentation_tests(workspace: &Workspace) -> Result<()> {
     run(tests.args(["--profile", PROFILE, "--doc"]))
 }
 
-/// 300 seeds; 1,000 in the full run.
-fn simulation(workspace: &Workspace, full: bool) -> Result<()> {
-    let seeds = if full { "1-1000" } else { "1-300" };
-    let seeds = ("ROOST_SIMULATION_SEEDS", seeds);
+/// Runs 300 fixed seeds, or 1,000 that start at the random seed of a full run.
+fn simulation(workspace: &Workspace, seed: Option<u64>) -> Result<()> {
+    let (first, last) = seed.map_or((1, 300), |seed| (seed, seed + 999));
+    let seeds = format!("{first}-{last}");
+    println!("seeds {seeds}");
+    let seeds = ("ROOST_SIMULATION_SEEDS", seeds.as_str());
     node_tests(workspace, SIMULATION, &[seeds])
 }
 

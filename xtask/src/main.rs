@@ -41,7 +41,7 @@ usage: cargo xtask COMMAND
 
   up [-- OPTIONS]   install what is missing, build, play the demo, then run `roost dev` (OPTIONS go to it)
   demo              play the demo: a node dies by kill -9 and no message is lost
-  test [--full]     everything that continuous integration runs; --full adds what takes long
+  test [--full]     everything that continuous integration runs; --full adds what takes long, with random seeds
   chaos [OPTIONS]   break a cluster under load and check its promises; --list names the ways, --help the options
   next [OPTIONS]    build the example of a changed format, and play the upgrade to it under load; OPTIONS as for chaos
   fuzz [--seconds N] [TARGET]

@@ -41,11 +41,16 @@ const BATCH_MAX: usize = 16;
 const TASK: &str = "ROOST_DETERMINISM_TASK";
 const SHARD: ShardId = ShardId(0);
 
+/// Returns the seed of this test run: 0 unless the environment overrides it.
+fn run_seed() -> u64 {
+    std::env::var("PROPTEST_RNG_SEED").map_or(0, |seed| seed.parse().expect("a numeric seed"))
+}
+
 /// Goal and method: see the module. One process applies the commands one by one. The other replicates batches to three
 /// replicas, restarts one of them, and fills the third by a snapshot. Both also apply the commands to the meta shard.
 #[test]
 fn two_processes_make_the_same_bytes_of_a_log() {
-    for seed in SEEDS {
+    for seed in SEEDS.map(|seed| seed + run_seed()) {
         let plain = in_child(seed, "plain");
         let replicated = in_child(seed, "replicated");
         let [user, meta] = &plain[..] else {

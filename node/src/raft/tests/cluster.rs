@@ -253,7 +253,7 @@ impl Cluster {
         snapshots: Snapshots,
         syncs_take: Option<Arc<Mutex<Duration>>>,
     ) -> Self {
-        super::super::seed(seed);
+        super::super::seed(seed + crate::testing::seed());
         let mut cluster = Self {
             net: Net::default(),
             disks: BTreeMap::new(),

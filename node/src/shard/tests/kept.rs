@@ -15,7 +15,7 @@ const COMMANDS: usize = 9_000;
 
 /// Messages to random users, and acknowledgements by them.
 fn log() -> Vec<Command> {
-    let mut random = SmallRng::seed_from_u64(1);
+    let mut random = SmallRng::seed_from_u64(1 + crate::testing::seed());
     let mut log: Vec<Command> = (0..USERS).map(|user| add(&name(user), "phone")).collect();
     let mut positions = vec![[0_u64; SENDERS]; USERS];
     for _ in 0..COMMANDS {
