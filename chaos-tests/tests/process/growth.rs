@@ -236,3 +236,41 @@ async fn a_majority_is_lost_and_given_up() -> Result<()> {
     ensure!(ended.contains("has left its cluster"), "{ended}");
     lab.pass().await
 }
+
+/// Goal: if most nodes run again without their stores, `shard recover` says what to do, and that
+/// advice works.
+#[tokio::test]
+async fn running_nodes_without_their_stores_are_no_majority() -> Result<()> {
+    let mut lab = Lab::start(Setup::nodes(3).shards(1)).await?;
+    let cli = Cli::new(&lab.cluster, lab.directory())?;
+    let cli = cli.admin_through(lab.cluster.node(1).admin_url());
+    lab.add_device(ANN, "phone").await?;
+    for k in [2, 3] {
+        lab.kill(k).await?;
+    }
+    for k in [2, 3] {
+        let node = lab.cluster.node_mut(k);
+        fs::remove_dir_all(node.data_dir().join("store"))?;
+        node.start()?;
+    }
+    let recover = ["shard", "recover", "all", "--accept-data-loss"];
+    let advice = "stop these nodes, and repeat the command with --lost node-2,node-3";
+    until(LIMIT, advice, async || {
+        let output = cli.run(&recover).await?;
+        let text = output.stdout + &output.stderr;
+        ensure!(!text.contains("needs no recovery"), "{text}");
+        Ok(text.contains(advice).then_some(()))
+    })
+    .await?;
+
+    for k in [2, 3] {
+        lab.kill(k).await?;
+    }
+    let recover = [&recover[..], &["--lost", "node-2,node-3"]].concat();
+    until(LIMIT, "a recovery", async || {
+        Ok((cli.run(&recover).await?.code == cli::OK).then_some(()))
+    })
+    .await?;
+    lab.add_device(BOB, "phone").await?;
+    lab.pass().await
+}

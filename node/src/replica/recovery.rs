@@ -1,11 +1,12 @@
 //! Lets a shard whose majority is lost for good continue with the data of one replica.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared, join_all};
-use roost_proto::peer::{ClockRequest, RecoverResponse, Request, request};
+use roost_proto::peer::{ClockRequest, RecoverResponse, Request, StatusRequest, request, response};
 use roost_proto::storage::LocalReplica;
 
 use super::{Error, Replicas};
@@ -22,6 +23,19 @@ const ASK_AGAIN: Duration = Duration::from_secs(1);
 
 /// A recovery that is under way.
 pub(super) type Recovery = Shared<BoxFuture<'static, Result<ReplicaId, String>>>;
+
+/// State of a voter, as its node reports it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Presence {
+    /// The replica runs.
+    Open,
+    /// The node runs without the replica, which is lost or damaged.
+    Missing,
+    /// The node runs but does not report its replicas.
+    Unknown,
+    /// The node does not answer.
+    Silent,
+}
 
 impl Replicas {
     /// Lets this node's replica of a shard continue alone, under a new id. What only other replicas had is lost. `None` if it takes
@@ -153,26 +167,81 @@ impl Replicas {
         if state.last_log.is_none() {
             return Err("this node's replica is empty".to_owned());
         }
+        let voters = state.voters.iter();
+        let voters = voters.filter_map(|id| Some((*id, *state.members.get(id)?)));
+        let probes = voters.map(async |(id, node)| (node, self.probe(node, id).await));
+        let probes = join_all(probes).await;
         let placement = self.context.placement();
-        let voters = state.voters.iter().filter_map(|id| state.members.get(id));
-        let asked =
-            voters.map(async |node| (*node, *node == self.context.me || self.answers(*node).await));
-        let answers = join_all(asked).await;
-        for (node, _) in answers.iter().filter(|(_, is_up)| !is_up) {
-            if !lost.contains(node) && !placement.has_left(*node) {
-                let name = placement.nodes().get(node).map(|node| node.name.clone());
-                let name = name.unwrap_or_else(|| node.to_string());
-                return Err(format!(
-                    "node {name} does not answer and may return. If its disk is lost for good, add --lost {name}"
-                ));
+        for (node, presence) in &probes {
+            let name = self.node_name(*node);
+            match presence {
+                Presence::Silent if !lost.contains(node) && !placement.has_left(*node) => {
+                    return Err(format!(
+                        "node {name} does not answer and may return. If its disk is lost for good, add --lost {name}"
+                    ));
+                }
+                Presence::Unknown => {
+                    return Err(format!(
+                        "node {name} runs but does not report its replicas; check its disk, and try again"
+                    ));
+                }
+                Presence::Open | Presence::Missing | Presence::Silent => {}
             }
         }
-        let up = answers.iter().filter(|(_, is_up)| *is_up).count();
-        if 2 * up > state.voters.len() {
+        let count = |wanted| probes.iter().filter(|(_, found)| *found == wanted).count();
+        let (open, missing) = (count(Presence::Open), count(Presence::Missing));
+        if 2 * open > state.voters.len() {
             Err("most of the shard's replicas are up, so it needs no recovery".to_owned())
+        } else if 2 * (open + missing) > state.voters.len() {
+            Err(self.advise_stopping(&probes))
         } else {
             Ok(())
         }
+    }
+
+    /// Tells the operator what to do about nodes that run without their replicas. They must be
+    /// stopped and named as lost: their stores may only be unmounted or set aside, and would form a
+    /// second majority if they came back.
+    fn advise_stopping(&self, probes: &[(NodeId, Presence)]) -> String {
+        // A node has two voters while its replica is being replaced.
+        let has_replica = |node: NodeId| probes.contains(&(node, Presence::Open));
+        let nodes = probes.iter().map(|(node, _)| *node);
+        let nodes = nodes.filter(|node| *node != self.context.me && !has_replica(*node));
+        let names: BTreeSet<String> = nodes.map(|node| self.node_name(node)).collect();
+        let names = Vec::from_iter(names).join(",");
+        format!(
+            "the shard has no majority: its replicas on {names} are missing or damaged. If you \
+             can restore the stores of these nodes, do that. Otherwise stop these nodes, and \
+             repeat the command with --lost {names}; they can then join again with empty data \
+             directories"
+        )
+    }
+
+    /// Asks a node whether it runs this replica.
+    async fn probe(&self, node: NodeId, replica: ReplicaId) -> Presence {
+        let ask = Request {
+            request: Some(request::Request::Status(StatusRequest {})),
+        };
+        let status = self.peers.call(node, Lane::Control, ANSWER_WITHIN, ask);
+        // A status may need the disk, so its absence alone does not show that the node is down.
+        let (status, answers) = tokio::join!(status, self.answers(node));
+        match status.map(|answer| answer.response) {
+            Ok(Some(response::Response::Status(status))) => {
+                if status.replicas.iter().any(|open| open.replica == replica.0) {
+                    Presence::Open
+                } else {
+                    Presence::Missing
+                }
+            }
+            _ if answers => Presence::Unknown,
+            _ => Presence::Silent,
+        }
+    }
+
+    fn node_name(&self, node: NodeId) -> String {
+        let placement = self.context.placement();
+        let record = placement.nodes().get(&node);
+        record.map_or_else(|| node.to_string(), |record| record.name.clone())
     }
 
     /// Whether the node answers a request now.

@@ -49,7 +49,9 @@ pub(super) async fn recover(
     let answers = survey(router, &placement, &ask).await;
     for (node, name) in lost.iter().zip(&request.lost) {
         if answers.contains_key(node) {
-            return Err(refuse(&format!("node {name} answers, so it is not lost")));
+            return Err(refuse(&format!(
+                "node {name} answers, so it is not lost. If it runs but has lost its store, stop it first"
+            )));
         }
     }
     let (node, copy) = choose(&placement, &request.node, answers)?;
