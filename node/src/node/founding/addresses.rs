@@ -25,6 +25,7 @@ use roost_proto::storage::Plan;
 use tokio::sync::watch;
 
 use super::{Founding, round};
+use crate::peer::grpc::FoundingError;
 use crate::storage;
 use crate::telemetry::Throttle;
 use crate::types::NodeId;
@@ -59,6 +60,13 @@ impl Founding {
 
     pub(super) async fn greet_at(&self, addresses: BTreeSet<String>) -> anyhow::Result<()> {
         let answers = self.ask(addresses, ANSWER_WITHIN).await;
+        for (address, answer) in &answers {
+            match answer {
+                Ok(answer) => self.check_foreign(address, Some(&answer.cluster_id)),
+                Err(FoundingError::Stranger { .. }) => self.check_foreign(address, None),
+                Err(FoundingError::NoConnection { .. } | FoundingError::Refused { .. }) => {}
+            }
+        }
         let answers = answers.iter();
         let answers =
             answers.filter_map(|(address, answer)| Some((address, answer.as_ref().ok()?)));
@@ -84,6 +92,7 @@ impl Founding {
         static REFUSED: Throttle = Throttle::new();
         while !self.context.placement().has_left(self.context.me) {
             tokio::time::sleep(ROUND).await;
+            self.report_foreign();
             let silent = self.silent_addresses(&lost.borrow());
             match self.greet_at(silent).await {
                 Err(error) if error.is::<storage::Error>() => return Err(error),

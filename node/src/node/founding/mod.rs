@@ -15,6 +15,7 @@
 //! store (see `rebuild`) asks for its old cluster again, and never creates one.
 
 mod addresses;
+mod foreign;
 mod round;
 #[cfg(test)]
 mod tests;
@@ -42,6 +43,7 @@ use crate::storage::{self, Batch, value};
 use crate::tls::cluster::Trust;
 use crate::types::{NodeId, ReplicaId};
 use crate::versions::PEER_WIRE;
+use foreign::ForeignNodes;
 use round::{Joined, Round};
 
 /// Interval between two rounds of introductions.
@@ -68,6 +70,7 @@ pub(crate) struct Founding {
     /// The address of the last node that introduced itself and knows a newer state of the cluster than this one, which may belong
     /// to no cluster yet.
     caller: Mutex<Option<String>>,
+    foreign: Mutex<ForeignNodes>,
 }
 
 impl Founding {
@@ -124,6 +127,7 @@ impl Founding {
             admin_token: Mutex::new(admin_token),
             heard: Mutex::default(),
             caller: Mutex::default(),
+            foreign: Mutex::default(),
         }))
     }
 
@@ -161,6 +165,26 @@ impl Founding {
         if id != self.context.me {
             self.heard.lock().insert(id, address);
         }
+    }
+
+    /// Warns if the node at `address` belongs to another cluster. `cluster_id` is empty for a node
+    /// without a cluster, and `None` for one that rejects this cluster's tokens.
+    fn check_foreign(&self, address: &str, cluster_id: Option<&str>) {
+        let own = self.cluster_id();
+        if own.is_empty() || cluster_id.is_some_and(|id| id.is_empty() || id == own) {
+            return;
+        }
+        let is_new = self.foreign.lock().record(address, cluster_id);
+        if is_new && let Some(warning) = self.report_foreign() {
+            tracing::warn!("{warning}");
+        }
+    }
+
+    /// Updates the warning about other clusters in `roost status`, and returns it.
+    fn report_foreign(&self) -> Option<String> {
+        let warning = self.foreign.lock().warning();
+        self.context.health.note("other cluster", warning.clone());
+        warning
     }
 
     /// Waits until this node belongs to a cluster. Returns the plan that the cluster was created with.
@@ -401,6 +425,7 @@ impl Doorkeeper for Founding {
         let mut introduction = self.introduction();
         introduction.plan = self.plan.borrow().clone();
         let record = asker.node.unwrap_or_default();
+        self.check_foreign(&record.peer_address, Some(&asker.cluster_id));
         let own = &introduction.cluster_id;
         let is_compatible = own.is_empty() || *own == asker.cluster_id;
         if is_compatible && asker.epoch > introduction.epoch {

@@ -140,3 +140,23 @@ async fn a_node_that_knows_only_past_nodes_learns_of_the_present_ones() {
     assert_eq!(admits(), Ok(()));
     assert_eq!(context.placement().epoch, 7);
 }
+
+/// Goal: after a restore, an old cluster that still runs is reported, whichever side calls.
+#[tokio::test]
+async fn nodes_of_different_clusters_warn_about_each_other() {
+    let (restored, old, empty) = (Node::start(), Node::start(), Node::start());
+    let warnings = |node: &Node| node.founding.context.warnings().join("\n");
+    let restored_id = restored.founding.wait().await.unwrap().cluster_id;
+    let old_id = old.founding.wait().await.unwrap().cluster_id;
+    restored.greet(&empty).await;
+    assert_eq!(warnings(&restored) + &warnings(&empty), "");
+
+    restored.greet(&old).await;
+    for (node, other, id) in [(&restored, &old, old_id), (&old, &restored, restored_id)] {
+        let expected = format!(
+            "another cluster is running at {} (cluster {id})",
+            other.address
+        );
+        assert!(warnings(node).contains(&expected), "{}", warnings(node));
+    }
+}

@@ -1,0 +1,74 @@
+//! Tracks nodes of other clusters that answer at this cluster's addresses or call this node.
+//!
+//! This happens when the old cluster still runs after a restore. Both clusters then accept
+//! messages, and the users of one never get the messages of the other.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// How long a foreign node is reported after the last contact with it.
+const REPORT_FOR: Duration = Duration::from_secs(30);
+/// Number of nodes of other clusters that a warning lists. Further ones are left out.
+const FOREIGN_NODES_MAX: usize = 16;
+
+/// Recently seen nodes of other clusters, by peer address.
+#[derive(Default)]
+pub(super) struct ForeignNodes(BTreeMap<String, Contact>);
+
+struct Contact {
+    /// `None` if the node rejects this cluster's tokens.
+    cluster_id: Option<String>,
+    at: Instant,
+}
+
+impl ForeignNodes {
+    /// Records a contact. Returns true if the address was not listed before.
+    pub(super) fn record(&mut self, address: &str, cluster_id: Option<&str>) -> bool {
+        if self.0.len() >= FOREIGN_NODES_MAX && !self.0.contains_key(address) {
+            return false;
+        }
+        let contact = Contact {
+            cluster_id: cluster_id.map(str::to_owned),
+            at: Instant::now(),
+        };
+        self.0.insert(address.to_owned(), contact).is_none()
+    }
+
+    /// Drops old contacts, and returns a warning about the remaining ones.
+    pub(super) fn warning(&mut self) -> Option<String> {
+        self.0
+            .retain(|_, contact| contact.at.elapsed() < REPORT_FOR);
+        let describe = |(address, contact): (&String, &Contact)| match &contact.cluster_id {
+            Some(id) => format!("{address} (cluster {id})"),
+            None => format!("{address} (different cluster.tokens)"),
+        };
+        let nodes: Vec<String> = self.0.iter().map(describe).collect();
+        (!nodes.is_empty()).then(|| {
+            format!(
+                "another cluster is running at {}; messages that clients send there never reach \
+                 this cluster. After a restore, stop the nodes of the old cluster. Otherwise \
+                 check cluster.initial_nodes and cluster.tokens",
+                nodes.join(", ")
+            )
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_warning_ends_when_the_other_cluster_is_gone() {
+        let mut foreign = ForeignNodes::default();
+        assert!(foreign.record("b:7500", Some("old")));
+        tokio::time::advance(REPORT_FOR / 2).await;
+        assert!(!foreign.record("b:7500", Some("old")), "logged only once");
+        tokio::time::advance(REPORT_FOR / 2).await;
+        assert!(foreign.warning().is_some());
+        tokio::time::advance(REPORT_FOR).await;
+        assert_eq!(foreign.warning(), None);
+    }
+}
