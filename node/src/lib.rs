@@ -9,6 +9,7 @@ pub mod faults;
 pub mod limits;
 pub mod metrics;
 pub mod sabotage;
+pub mod stderr;
 pub mod telemetry;
 pub mod types;
 pub mod versions;

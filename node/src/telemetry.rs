@@ -1,4 +1,5 @@
-//! Log events of the node, as text or JSON lines on standard error.
+//! Log events of the node, as text or JSON lines on standard error. Logging never blocks: see
+//! [`stderr`].
 //!
 //! Levels: error needs a human, warn is degraded, info is lifecycle, debug is traffic. No event, at any level, holds a
 //! message body, a key, a token or a phone number (so no user id, and no message id, which clients choose). Log the
@@ -15,6 +16,7 @@ use tracing_subscriber::util::{SubscriberInitExt as _, TryInitError};
 use tracing_subscriber::{EnvFilter, Registry, reload};
 
 use crate::config::{Log, LogFormat};
+use crate::stderr;
 
 /// Why the log cannot be set up.
 #[derive(Debug, thiserror::Error)]
@@ -48,7 +50,9 @@ impl Filter {
 /// # Errors
 /// [`Error::Filter`] for a config error, [`Error::Taken`] the second time.
 pub fn init(log: &Log) -> Result<Filter, Error> {
-    let (subscriber, filter) = subscriber(log, std::io::stderr)?;
+    let (subscriber, filter) = subscriber(log, stderr::start)?;
+    // Installs the panic hook now, also if the filter lets no event through.
+    stderr::start();
     subscriber.try_init()?;
     Ok(filter)
 }

@@ -27,6 +27,7 @@ mod groups;
 mod growth;
 mod health;
 mod kills;
+mod logging;
 mod mcabber;
 mod media;
 mod newer;

@@ -80,7 +80,10 @@ async fn sighup_changes_limits_as_a_whole_or_not_at_all() -> Result<()> {
             .filter(|sends| *sends > 0.0))
     })
     .await?;
-    ensure!(lab.log(1)?.contains("DEBUG"), "the filter has not changed");
+    until(LIMIT, "the new filter", async || {
+        Ok(lab.log(1)?.contains("DEBUG").then_some(()))
+    })
+    .await?;
     ensure!(lab.admin()?.status().await?.warnings.is_empty());
     lab.forget().await
 }

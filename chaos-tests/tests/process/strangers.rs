@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use roost_chaos_tests::lab::{Lab, Setup, within};
+use roost_chaos_tests::lab::{Lab, Setup, until, within};
 use roost_chaos_tests::witness::Witness;
 use roost_client::Credentials;
 use roost_proto::v1::{Code, Hello, ServerFrame, server_frame::Frame};
@@ -138,10 +138,9 @@ async fn a_client_is_told_that_its_frame_cannot_be_decoded() -> Result<()> {
         let error = end_after(channel.clone(), &ann, frame).await?;
         ensure!(error.code() == code && !error.retryable, "{error:?}");
     }
-    let log = lab.log(1)?;
-    ensure!(
-        log.contains("cannot be decoded"),
-        "the log does not mention it:\n{log}"
-    );
+    until(LIMIT, "the log mentions it", async || {
+        Ok(lab.log(1)?.contains("cannot be decoded").then_some(()))
+    })
+    .await?;
     lab.pass().await
 }

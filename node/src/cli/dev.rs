@@ -9,11 +9,13 @@ use std::time::Duration;
 
 use roost_local::{Cluster, Config, Received, Texts};
 use serde::{Deserialize, Serialize};
+use tokio::io::AsyncWriteExt as _;
 
 use super::exit::{Exit, Failure};
 use super::signals::Stop;
 use crate::config::{Token, Web};
 use crate::node::{ADMIN_SERVERS_FILE, SECRET_FILE};
+use crate::stderr;
 use crate::tls::development::SelfSigned;
 
 const DEFAULT_NODES: u16 = 3;
@@ -86,6 +88,7 @@ fn parse_shards(text: &str) -> Result<u32, String> {
 }
 
 pub(super) async fn run(args: Args) -> Result<Exit, Failure> {
+    stderr::start();
     let mut stop = Stop::listen().map_err(file_error(Path::new("signals")))?;
     let dir = args.data_dir.as_path();
     let _lock = claim(dir)?;
@@ -107,7 +110,11 @@ pub(super) async fn run(args: Args) -> Result<Exit, Failure> {
         config = config.tls(dir.join(CERTIFICATE), dir.join(KEY));
     }
     let mut cluster = Cluster::prepare(config)?;
-    eprintln!("starting {} nodes in {} ...", record.nodes, dir.display());
+    stderr::write_line(&format!(
+        "starting {} nodes in {} ...",
+        record.nodes,
+        dir.display()
+    ));
     cluster.start_all()?;
     let ready = tokio::select! {
         ready = cluster.wait_ready() => Some(ready),
@@ -136,7 +143,7 @@ pub(super) async fn run(args: Args) -> Result<Exit, Failure> {
             () = show(texts) => {}
         }
     }
-    eprintln!("stopping ...");
+    stderr::write_line("stopping ...");
     cluster.stop(STOP_GRACE).await?;
     Ok(Exit::Done)
 }
@@ -166,6 +173,8 @@ fn settings(args: &Args) -> Result<toml::Table, Failure> {
 
 /// Prints the text messages and wake-ups that the nodes send to phones. Never returns.
 async fn show(mut texts: Texts) {
+    // Asynchronous, so that a stalled terminal delays neither respawns nor Ctrl-C.
+    let mut out = tokio::io::stdout();
     loop {
         let line = match texts.next_of_both().await {
             Received::Text(text) => format!("text message to {}: {}", text.to, text.text),
@@ -175,7 +184,8 @@ async fn show(mut texts: Texts) {
             }
         };
         // Without a terminal there is no reader, and the cluster still runs.
-        drop(writeln!(io::stdout(), "{line}"));
+        drop(out.write_all(format!("{line}\n").as_bytes()).await);
+        drop(out.flush().await);
     }
 }
 
@@ -205,8 +215,8 @@ async fn respawn(cluster: &mut Cluster, k: u16) {
     loop {
         tokio::time::sleep(RESPAWN_PAUSE).await;
         match cluster.node_mut(k).start() {
-            Ok(()) => return eprintln!("node-{k} is started again"),
-            Err(error) => eprintln!("node-{k} cannot be started again: {error}"),
+            Ok(()) => return stderr::write_line(&format!("node-{k} is started again")),
+            Err(error) => stderr::write_line(&format!("node-{k} cannot be started again: {error}")),
         }
     }
 }
@@ -223,10 +233,10 @@ fn report(args: &Args, cluster: &Cluster, k: u16, status: ExitStatus) {
     } else {
         "it is not started again (see --respawn)"
     };
-    eprintln!(
+    stderr::write_line(&format!(
         "node-{k} has ended ({status}); {next}; its log is {}",
         log.display()
-    );
+    ));
 }
 
 fn introduce(args: &Args, record: &Record, cluster: &Cluster) -> io::Result<()> {

@@ -133,8 +133,9 @@ pub fn main() -> ExitCode {
     };
     let result = run(cli);
     if let Err(failure) = &result {
-        eprintln!("roost: {failure}");
+        crate::stderr::write_line(&format!("roost: {failure}"));
     }
+    crate::stderr::flush();
     ExitCode::from(match result {
         Ok(exit) => exit.code(),
         Err(failure) => failure.exit().code(),

@@ -339,6 +339,10 @@ metrics! {
         "Maximum number of connections of a port. It follows from the process's limit of open files and session.sessions_max."
     Counter CLOSED_CONNECTIONS = "roost_node_closed_connections_total", Count, by "reason";
         "Connections that the node closed, by reason: silent (no valid request in time), crowded_out (not logged in, closed to make room), refused (no room)."
+    Gauge PENDING_LOG_LINES = "roost_node_pending_log_lines", Count;
+        "Log lines that wait for the reader of standard error, bounded by 8192."
+    Counter DROPPED_LOG_LINES = "roost_node_dropped_log_lines_total", Count;
+        "Log lines that were lost because standard error was not read in time, or could not be written."
     Gauge READY = "roost_node_ready_flag", Count;
         "1 while the node is ready, else 0."
     Gauge BOUND = "roost_config_bound_limit", Count, by "bound";

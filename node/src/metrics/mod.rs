@@ -41,6 +41,10 @@ impl Exposition {
     #[must_use]
     pub fn render(&self) -> String {
         self.process.collect();
+        if let Some(log) = crate::stderr::queue() {
+            PENDING_LOG_LINES.handle().set(log.pending_lines() as f64);
+            DROPPED_LOG_LINES.handle().absolute(log.dropped_lines());
+        }
         self.metrics.render()
     }
 

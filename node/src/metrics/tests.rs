@@ -46,6 +46,7 @@ const UNITS: &[&str] = &[
     "stalls",
     "ratio",
     "forwards",
+    "lines",
     "links",
     "connections",
     "redials",

@@ -66,5 +66,6 @@ fn end(after: Duration) {
         "the node was told to stop and still waits, most likely for its disk; the process ends now. Everything that it \
          acknowledged is synced. Check the disk before the next start"
     );
+    crate::stderr::flush();
     std::process::exit(EXIT_CODE);
 }

@@ -1,0 +1,61 @@
+//! A log collector that stalls.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+
+use anyhow::{Result, ensure};
+use roost_chaos_tests::lab::{Lab, Setup, until, within};
+use roost_client::{Client, SendOptions};
+use rustix::fs::{CWD, Mode, OFlags, mkfifoat};
+
+use crate::{ANN, BOB, LIMIT};
+
+/// Goal: a node whose standard output and error are never read starts, accepts messages, counts the
+/// lines that it drops, and exits, also with an error message. Method: its log file is a full pipe.
+#[tokio::test]
+async fn a_stalled_log_blocks_neither_messages_nor_the_exit() -> Result<()> {
+    let setup = Setup::nodes(1).shards(1).toml("[log]\nfilter = 'trace'");
+    let mut lab = Lab::prepare(setup, |config| config)?;
+    let node = lab.cluster.node(1);
+    fs::create_dir_all(node.data_dir())?;
+    mkfifoat(CWD, node.log_file(), Mode::RUSR | Mode::WUSR)?;
+    let mut pipe = File::options()
+        .read(true)
+        .write(true)
+        .custom_flags(OFlags::NONBLOCK.bits().cast_signed())
+        .open(node.log_file())?;
+    while pipe.write(b"\n").is_ok() {}
+
+    // Waits for readiness itself, because the lab would block on the pipe to report an error.
+    lab.cluster.node_mut(1).start()?;
+    until(LIMIT, "the node is ready", async || {
+        let answer = lab.cluster.node(1).get("/readyz").await;
+        Ok(answer.ok().filter(|answer| answer.status == 200))
+    })
+    .await?;
+    let ann = Client::connect(lab.anywhere(&lab.add_device(ANN, "phone").await?))?;
+    lab.add_device(BOB, "phone").await?;
+    let send = async || {
+        let sent = async { ann.send(BOB, "x", SendOptions::default()).await?.await };
+        ensure!(within(LIMIT, "an answer", sent).await??.error.is_none());
+        Ok(())
+    };
+    until(LIMIT, "dropped lines", async || {
+        for _ in 0..10 {
+            send().await?;
+        }
+        let dropped = lab.metric(1, "roost_node_dropped_log_lines_total").await?;
+        Ok(dropped.filter(|lines| *lines > 0.0))
+    })
+    .await?;
+    send().await?;
+
+    let node = lab.cluster.node_mut(1);
+    let status = node.terminate(LIMIT).await?;
+    ensure!(status.success(), "{status}");
+    node.overrides_mut().toml = "[cluster]\nshards = 2".to_owned();
+    node.start()?;
+    ensure!(!within(LIMIT, "the exit", node.wait()).await??.success());
+    lab.forget().await
+}
