@@ -45,6 +45,7 @@ mod sleeping;
 mod strangers;
 mod terminal;
 mod text;
+mod upgrades;
 mod workload;
 mod xmpp;
 

@@ -65,11 +65,18 @@ fn to_text(status: &StatusResponse) -> String {
 fn next(status: &StatusResponse, nodes: &[&Node], newest: u32) -> String {
     let behind = nodes.iter().filter(|node| node.feature_level < newest);
     let behind: Vec<&str> = behind.map(|node| node.name.as_str()).collect();
+    let unready = nodes.iter().filter(|node| !node.ready);
+    let unready: Vec<&str> = unready.map(|node| node.name.as_str()).collect();
     let versions: BTreeSet<&str> = nodes.iter().map(|node| node.version.as_str()).collect();
     if !behind.is_empty() {
         format!(
             "upgrade {}, one at a time. Every node can still go back",
             behind.join(", ")
+        )
+    } else if newest > status.active_level && !unready.is_empty() {
+        format!(
+            "check {}: level {newest} does not become active while a node is down. Every node can still go back",
+            unready.join(", ")
         )
     } else if newest > status.active_level {
         let when = match status.level_rises_ms {

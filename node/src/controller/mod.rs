@@ -5,6 +5,7 @@
 pub mod losses;
 pub mod newcomers;
 pub mod planning;
+mod uptime;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,6 +28,7 @@ use crate::router::Router;
 use crate::storage::keys::Key;
 use crate::storage::value;
 use crate::types::{NodeId, ReplicaId, ShardId};
+use uptime::Uptime;
 
 /// Time between two rounds.
 const TICK: Duration = Duration::from_secs(1);
@@ -49,6 +51,7 @@ pub struct Controller {
     recovery: Recovery,
     /// When the last hand-over of each shard failed.
     refused: BTreeMap<ShardId, Instant>,
+    uptime: Uptime,
 }
 
 impl Controller {
@@ -61,6 +64,7 @@ impl Controller {
             plan,
             recovery: Recovery::default(),
             refused: BTreeMap::new(),
+            uptime: Uptime::default(),
         }
     }
 
@@ -71,7 +75,8 @@ impl Controller {
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut refreshed: Option<Instant> = None;
         while shutdown.run_until_cancelled(tick.tick()).await.is_some() {
-            self.read_clocks().await;
+            let all_are_up = self.read_clocks().await;
+            self.uptime.record(all_are_up);
             self.warn_of_clock();
             self.warn_of_disk();
             self.record_founding().await;
@@ -91,6 +96,7 @@ impl Controller {
     }
 
     /// Lets a higher feature level become active a day after all nodes have announced it, if this node leads the meta shard.
+    /// The level does not rise while a node is down, because afterwards no node can roll back.
     async fn raise_level(&self) {
         let meta = self.router.replicas.get(ShardId::META);
         let Some(meta) = meta.filter(|meta| meta.serves()) else {
@@ -100,7 +106,9 @@ impl Controller {
         let level = placement.levels().min().unwrap_or_default();
         let is_due = match placement.upgraded_ms {
             0 => true,
-            since_ms => meta.time().shard_ms >= since_ms + RAISE_AFTER_MS,
+            since_ms => {
+                meta.time().shard_ms >= since_ms + RAISE_AFTER_MS && self.uptime.is_stable()
+            }
         };
         if level > placement.active_level && is_due {
             let raise = command::Command::RaiseLevel(RaiseLevel { level, waits: true });
@@ -150,7 +158,8 @@ impl Controller {
         }
     }
 
-    async fn read_clocks(&self) {
+    /// Returns whether every node that is not lost has answered and is not stopping.
+    async fn read_clocks(&self) -> bool {
         let placement = self.router.placement();
         let others: Vec<NodeId> = placement
             .nodes()
@@ -188,14 +197,17 @@ impl Controller {
             self.context
                 .ages
                 .note(*node, clock.store_age.unwrap_or_default());
-            Some(())
+            Some(reading)
         });
-        futures::future::join_all(readings).await;
+        let readings = futures::future::join_all(readings).await;
         if let Some(offset_ms) = self.clock_offset_ms(&self.all_nodes()) {
             metrics::CLOCK_OFFSET
                 .handle()
                 .set(offset_ms as f64 / 1_000.0);
         }
+        others.iter().zip(readings).all(|(node, reading)| {
+            placement.has_left(*node) || reading.is_some_and(|reading| !reading.leaving)
+        })
     }
 
     fn all_nodes(&self) -> BTreeSet<NodeId> {

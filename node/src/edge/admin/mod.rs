@@ -361,7 +361,10 @@ impl Admin for AdminService {
         let placement = self.router()?.refresh_placement(STATUS_WITHIN).await;
         let placement = placement.map_err(|error| status_of(&refusal::from_router(&error)))?;
         let level = match placement.levels().min() {
-            Some(level) if level > placement.active_level => level,
+            Some(level) if level > placement.active_level => {
+                nodes::check_all_are_up(self.router()?, &placement).await?;
+                level
+            }
             // If there is a higher one, the meta shard names the nodes that are behind.
             _ => placement.levels().fold(placement.active_level, u32::max),
         };

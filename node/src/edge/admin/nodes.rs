@@ -1,5 +1,8 @@
 //! What nodes are used for, as administrators set it.
 
+use std::time::Duration;
+
+use futures::future::join_all;
 use roost_proto::admin::{SetStandingRequest, SetStandingResponse, ShardLoss};
 use roost_proto::storage::{SetStanding, Standing, command};
 use roost_proto::v1::Code;
@@ -15,6 +18,9 @@ use crate::edge::status_of;
 use crate::faults::REPORT_AGE_MAX;
 use crate::router::{Router, refusal};
 use crate::types::NodeId;
+
+/// Pause between two attempts to reach a node.
+const PROBE_PAUSE: Duration = Duration::from_millis(100);
 
 /// Changes what a node is used for, if that is possible now.
 pub(super) async fn set_standing(
@@ -110,6 +116,31 @@ pub(super) fn waits_for(placement: &Placement, answers: &Answers, node: NodeId) 
     let silent = silent.map(|(_, other)| format!("{} does not answer", other.name));
     let all: Vec<String> = files.map(str::to_owned).into_iter().chain(silent).collect();
     all.join("; ")
+}
+
+/// Rejects the end of an upgrade while a node is down: it may need the old binary again.
+pub(super) async fn check_all_are_up(router: &Router, placement: &Placement) -> Result<(), Status> {
+    let members = placement.nodes().iter();
+    let members = members.filter(|(id, _)| !placement.has_left(**id));
+    let probes = members.map(async |(id, node)| {
+        // The link to a node that has just restarted may not be open yet.
+        let reached = tokio::time::timeout(STATUS_WITHIN, async {
+            while !router.replicas.answers(*id).await {
+                tokio::time::sleep(PROBE_PAUSE).await;
+            }
+        });
+        reached.await.is_err().then_some(node.name.as_str())
+    });
+    let down: Vec<&str> = join_all(probes).await.into_iter().flatten().collect();
+    if down.is_empty() {
+        return Ok(());
+    }
+    let why = format!(
+        "the feature level does not rise while a node is down: start {}, or remove a node that \
+         never returns with `roost node remove --lost`",
+        down.join(", ")
+    );
+    Err(status_of(&refusal::last(Code::Forbidden, &why)))
 }
 
 async fn answers(router: &Router, node: NodeId) -> bool {

@@ -1,0 +1,48 @@
+//! Tracks how long all nodes of the cluster have been up, for the automatic rise of the feature
+//! level. A node that is down or keeps crashing may need the old binary again.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// How long all nodes must have answered without interruption.
+const STABLE_AFTER: Duration = Duration::from_secs(60);
+
+/// Start of the current period in which every node has answered every probe.
+#[derive(Default)]
+pub(super) struct Uptime(Option<Instant>);
+
+impl Uptime {
+    /// Records the result of one round of probes.
+    pub(super) fn record(&mut self, all_are_up: bool) {
+        self.0 = all_are_up.then(|| self.0.unwrap_or_else(Instant::now));
+    }
+
+    /// Returns whether all nodes have been up for [`STABLE_AFTER`].
+    pub(super) fn is_stable(&self) -> bool {
+        self.0.is_some_and(|since| since.elapsed() >= STABLE_AFTER)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_that_is_down_or_keeps_crashing_is_not_stable() {
+        let mut uptime = Uptime::default();
+        for (all_are_up, is_stable) in [
+            (true, false),
+            (true, true),
+            (false, false),
+            (true, false),
+            (false, false),
+            (true, false),
+            (true, true),
+        ] {
+            uptime.record(all_are_up);
+            tokio::time::advance(STABLE_AFTER / 2).await;
+            assert_eq!(uptime.is_stable(), is_stable);
+        }
+    }
+}
