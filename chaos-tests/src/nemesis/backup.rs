@@ -21,6 +21,8 @@ use crate::lab::{Lab, Servers, Setup, until, within};
 
 /// With this rate, and so many bytes in a queue, the states take seconds to copy.
 const SLOW: &str = "[raft]\nsnapshot_bytes_per_second = 1048576\n";
+/// The default rate. A reload rejects a file that merely omits the setting.
+const DEFAULT_RATE: &str = "[raft]\nsnapshot_bytes_per_second = 33554432\n";
 const BALLAST_MESSAGES: usize = 64;
 const BALLAST_BYTES: usize = 60_000;
 /// The number of readers in the group: enough to be in several shards.
@@ -298,6 +300,6 @@ impl Fault for BackupRestore {
     }
 
     fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
-        Box::pin(async move { set_settings(field, "") })
+        Box::pin(async move { set_settings(field, DEFAULT_RATE) })
     }
 }

@@ -71,7 +71,9 @@ async fn sighup_changes_limits_as_a_whole_or_not_at_all() -> Result<()> {
     ensure!(warnings.iter().any(|it| it.contains(waits)), "{warnings:?}");
 
     let slow = "[session]\nmessages_per_second = 1\n[log]\nfilter = 'info,openraft=off,h2=debug'";
-    reload(&mut lab, slow, "session.messages_per_second").await?;
+    reload(&mut lab, slow, "no longer sets queue.entries_max").await?;
+    let slow = format!("{slow}\n[queue]\nentries_max = 10000");
+    reload(&mut lab, &slow, "session.messages_per_second").await?;
     until(LIMIT, "the lower rate", async || {
         ensure!(refusal(BOB).await?.is_none());
         Ok(lab

@@ -40,13 +40,20 @@ pub(super) struct Settings {
 
 impl Settings {
     pub(super) fn load(&self) -> Result<Config, config::Error> {
-        // Invalid UTF-8 in a variable is replaced, not skipped, so that the config check finds and refuses it.
-        let environment = env::vars_os().map(|(name, value)| {
-            let text = |os: std::ffi::OsString| os.to_string_lossy().into_owned();
-            (text(name), text(value))
-        });
-        Config::load(self.config.as_deref(), environment, self.set.clone())
+        Config::load(self.config.as_deref(), environment(), self.set.clone())
     }
+
+    fn load_again(&self, running: &Config) -> Result<Config, config::Error> {
+        running.load_again(self.config.as_deref(), environment(), self.set.clone())
+    }
+}
+
+fn environment() -> impl Iterator<Item = (String, String)> {
+    // Invalid UTF-8 in a variable is replaced, not skipped, so that the config check finds and refuses it.
+    env::vars_os().map(|(name, value)| {
+        let text = |os: std::ffi::OsString| os.to_string_lossy().into_owned();
+        (text(name), text(value))
+    })
 }
 
 pub(super) async fn run(args: Args) -> Result<Exit, Failure> {
@@ -55,7 +62,8 @@ pub(super) async fn run(args: Args) -> Result<Exit, Failure> {
         write!(std::io::stdout(), "{}", config.dump())?;
         return Ok(Exit::Done);
     }
-    match node::run(config, Arc::new(move || args.settings.load())).await {
+    let load = move |running: &Config| args.settings.load_again(running);
+    match node::run(config, Arc::new(load)).await {
         Ok(Ended::Stopped) => Ok(Exit::Done),
         Ok(Ended::Failed) => Err(Failure::internal(
             "the node had to stop; its log says why, and what to check before it starts again",

@@ -93,6 +93,15 @@ pub enum Error {
     /// The settings that a running node has read again name another data directory.
     #[error("config: data_dir differs from that of the running node; is the file complete?")]
     OtherNode,
+    /// On a reload, the file ends in the middle of a line.
+    #[error("config: the file does not end with a newline; is it complete?")]
+    Unterminated,
+    /// On a reload, limits that the node was given are no longer set.
+    #[error(
+        "config: the file no longer sets {}; is it complete? To return to a default, set it explicitly",
+        .0.join(", ")
+    )]
+    Omitted(Vec<&'static str>),
     /// A setting differs from what was fixed when the cluster was created.
     #[error(
         "config: {key} is {value}, but the cluster was created with {fixed}, and that cannot be changed"
@@ -126,23 +135,15 @@ impl Config {
         environment: impl IntoIterator<Item = (String, String)>,
         flags: impl IntoIterator<Item = String>,
     ) -> Result<Self, Error> {
-        let defaults = defaults();
-        let mut table = defaults.clone();
-        if let Some(path) = file {
-            merge(&mut table, read(path)?);
-        }
-        let variables = variables(&defaults);
-        for (name, text) in environment {
-            check_underscores(&name, &variables)?;
-            if let Some(path) = variable_path(&name) {
-                set(&mut table, &defaults, &name, &path, &text)?;
-            }
-        }
-        for flag in flags {
-            let (key, text) = flag.split_once('=').ok_or(Error::NotAPair)?;
-            let path: Vec<String> = key.trim().split('.').map(str::to_owned).collect();
-            set(&mut table, &defaults, "--set", &path, text.trim())?;
-        }
+        let text = file.map(read).transpose()?;
+        let given = given(file.zip(text.as_deref()), environment, flags)?;
+        Self::with_defaults(given)
+    }
+
+    /// Completes the given settings with the defaults, and validates the result.
+    fn with_defaults(given: Table) -> Result<Self, Error> {
+        let mut table = defaults();
+        merge(&mut table, given);
         let config: Self = table
             .try_into()
             .map_err(|error| Error::Invalid(Box::new(error)))?;
@@ -234,18 +235,45 @@ fn defaults() -> Table {
     Table::try_from(Config::default()).expect("every default is text, a number in range, or a list")
 }
 
-/// Reads the config file. It is first checked on its own, so that an error names the line.
-fn read(path: &Path) -> Result<Table, Error> {
-    let text = fs::read_to_string(path).map_err(|source| Error::Unreadable {
+/// Returns the settings that are set explicitly. `file` is the config file's path and text.
+fn given(
+    file: Option<(&Path, &str)>,
+    environment: impl IntoIterator<Item = (String, String)>,
+    flags: impl IntoIterator<Item = String>,
+) -> Result<Table, Error> {
+    let defaults = defaults();
+    let file = file.map(|(path, text)| parse_file(path, text));
+    let mut table = file.transpose()?.unwrap_or_default();
+    let variables = variables(&defaults);
+    for (name, text) in environment {
+        check_underscores(&name, &variables)?;
+        if let Some(path) = variable_path(&name) {
+            set(&mut table, &defaults, &name, &path, &text)?;
+        }
+    }
+    for flag in flags {
+        let (key, text) = flag.split_once('=').ok_or(Error::NotAPair)?;
+        let path: Vec<String> = key.trim().split('.').map(str::to_owned).collect();
+        set(&mut table, &defaults, "--set", &path, text.trim())?;
+    }
+    Ok(table)
+}
+
+fn read(path: &Path) -> Result<String, Error> {
+    fs::read_to_string(path).map_err(|source| Error::Unreadable {
         path: path.to_owned(),
         source,
-    })?;
+    })
+}
+
+/// Parses the config file. It is first checked on its own, so that an error names the line.
+fn parse_file(path: &Path, text: &str) -> Result<Table, Error> {
     let wrong = |source| Error::File {
         path: path.to_owned(),
         source: Box::new(source),
     };
-    toml::from_str::<Config>(&text).map_err(wrong)?;
-    toml::from_str(&text).map_err(wrong)
+    toml::from_str::<Config>(text).map_err(wrong)?;
+    toml::from_str(text).map_err(wrong)
 }
 
 /// The names of all settings' environment variables.
@@ -313,8 +341,9 @@ fn set(
             .and_then(Value::as_table)
             .ok_or_else(unknown)?;
         table = table
-            .get_mut(section)
-            .and_then(Value::as_table_mut)
+            .entry(section)
+            .or_insert_with(|| Value::Table(Table::new()))
+            .as_table_mut()
             .ok_or_else(unknown)?;
     }
     let default = defaults.get(field).ok_or_else(unknown)?;

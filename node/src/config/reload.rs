@@ -1,8 +1,10 @@
 //! Which settings change while a node runs.
 
+use std::path::Path;
+
 use toml::{Table, Value};
 
-use super::{Config, Error};
+use super::{Config, Error, defaults, given, read};
 
 /// The settings that a running node takes over. Code reads them from `NodeContext::settings`, never from `NodeContext::config`.
 pub const RELOADED: [&str; 15] = [
@@ -35,13 +37,45 @@ pub struct Reloaded {
 }
 
 impl Config {
+    /// Loads the config like [`Config::load`], for a node that runs with `self`.
+    ///
+    /// A truncated file is often valid TOML, and lower limits delete messages and devices. Such a
+    /// file either ends in the middle of a line or lacks whole lines, so both are rejected.
+    ///
+    /// # Errors
+    /// Those of [`Config::load`], [`Error::Unterminated`], and [`Error::Omitted`] if a limit would
+    /// fall back to its default.
+    pub fn load_again(
+        &self,
+        file: Option<&Path>,
+        environment: impl IntoIterator<Item = (String, String)>,
+        flags: impl IntoIterator<Item = String>,
+    ) -> Result<Self, Error> {
+        let text = file.map(read).transpose()?;
+        let is_unterminated = |text: &str| !text.is_empty() && !text.ends_with('\n');
+        if text.as_deref().is_some_and(is_unterminated) {
+            return Err(Error::Unterminated);
+        }
+        let given = given(file.zip(text.as_deref()), environment, flags)?;
+        let (running, defaults) = (self.table(), defaults());
+        let is_omitted = |key: &&str| {
+            lookup(&given, key).is_none() && lookup(&running, key) != lookup(&defaults, key)
+        };
+        // Removing a temporary log filter is routine, and loses no data.
+        let limits = RELOADED.into_iter().filter(|key| *key != "log.filter");
+        let omitted: Vec<&str> = limits.filter(is_omitted).collect();
+        if !omitted.is_empty() {
+            return Err(Error::Omitted(omitted));
+        }
+        Self::with_defaults(given)
+    }
+
     /// These settings, with the values that `new` has for those in [`RELOADED`].
     ///
     /// # Errors
     /// A node could not start with `new`, or could not run with the result.
     pub fn reloaded(&self, new: &Self) -> Result<Reloaded, Error> {
         new.check()?;
-        // An empty file is valid, and its lower limits would delete messages and devices.
         if new.data_dir != self.data_dir {
             return Err(Error::OtherNode);
         }
@@ -70,6 +104,12 @@ impl Config {
     fn table(&self) -> Table {
         Table::try_from(self).expect("every setting is text, a number in range, or a list of text")
     }
+}
+
+/// Returns the value of a key like `section.name`.
+fn lookup<'a>(table: &'a Table, key: &str) -> Option<&'a Value> {
+    let (section, name) = key.split_once('.')?;
+    table.get(section)?.get(name)
 }
 
 /// Takes those different values of `new` for whose keys `is_taken` says so.
@@ -112,6 +152,35 @@ mod tests {
         };
         let refused = old.reloaded(&Config::default());
         assert!(matches!(refused, Err(Error::OtherNode)), "{refused:?}");
+    }
+
+    #[test]
+    fn no_truncated_file_changes_a_limit() -> anyhow::Result<()> {
+        let text =
+            "[queue]\nentries_max = 1000000\n\n[session]\ndevice_idle_max_ms = 31536000000\n";
+        let directory = tempfile::tempdir()?;
+        let path = directory.path().join("roost.toml");
+        let flags = || {
+            [
+                "data_dir=/var/lib/node".to_owned(),
+                "sms.per_day_max=7".to_owned(),
+            ]
+        };
+        std::fs::write(&path, text)?;
+        let running = Config::load(Some(&path), [], flags())?;
+        let load = |text: &str| {
+            std::fs::write(&path, text)?;
+            anyhow::Ok(running.load_again(Some(&path), [], flags())?)
+        };
+        for length in 0..text.len() {
+            assert!(load(&text[..length]).is_err(), "{:?}", &text[..length]);
+        }
+        assert_eq!(load(text)?, running);
+
+        let default = Config::default().queue.entries_max;
+        let explicit = load(&text.replace("1000000", &default.to_string()))?;
+        assert_eq!(running.reloaded(&explicit)?.changed, ["queue.entries_max"]);
+        Ok(())
     }
 
     #[test]

@@ -9,8 +9,8 @@ use crate::context::NodeContext;
 use crate::metrics;
 use crate::telemetry::Filter;
 
-/// Reads the settings from where they were read at the start. Blocks.
-pub type Load = Arc<dyn Fn() -> Result<Config, config::Error> + Send + Sync>;
+/// Reads the settings from where they were read at the start. Takes the current settings. Blocks.
+pub type Load = Arc<dyn Fn(&Config) -> Result<Config, config::Error> + Send + Sync>;
 
 /// Runs until the node shuts down. What was refused, or waits for a restart, is a warning of the node until the next signal.
 pub(super) async fn run(
@@ -39,7 +39,8 @@ pub(super) async fn run(
 
 /// Returns the settings that need a restart.
 async fn reload(context: &NodeContext, load: Load, filter: &Filter) -> anyhow::Result<Vec<String>> {
-    let new = tokio::task::spawn_blocking(move || load()).await?;
+    let running = context.settings();
+    let new = tokio::task::spawn_blocking(move || load(&running)).await?;
     let (new, placement) = (new.map_err(without_values)?, context.placement());
     if !placement.cluster_id.is_empty() {
         new.cluster
