@@ -230,6 +230,20 @@ tests:
         summary: "The certificate of node roost-0:7600 expires in 13d 22h 0m 0s."
         description: "After that no client connects to the node. Certificates are usually renewed 30 days before their end."
         runbook: "docs/RUNBOOK.md#roostcertificateexpires"
+# The certificate of node 0 expires after 2 hours.
+- interval: 4m
+  input_series:
+  - series: 'roost_node_certificate_expiry_timestamp_seconds{job="roost",instance="roost-0:7600"}'
+    values: '7200x60'
+  alert_rule_test:
+  - eval_time: 2h4m
+    alertname: RoostCertificateExpires
+    exp_alerts:
+    - exp_labels: {job: roost, instance: roost-0:7600, severity: critical}
+      exp_annotations:
+        summary: "The certificate of node roost-0:7600 has expired."
+        description: "Clients cannot connect to the node."
+        runbook: "docs/RUNBOOK.md#roostcertificateexpires"
 # Node 1, which has a replica of shard 3, is away from 5 min to 30 min. Shard 4 had a fourth replica for a while, as it moved.
 - interval: 1m
   input_series:

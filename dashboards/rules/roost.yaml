@@ -106,12 +106,19 @@ groups:
       description: Beyond 30 s the node gives its leaderships away.
       runbook: docs/RUNBOOK.md#roostclockwrong
   - alert: RoostCertificateExpires
-    expr: roost_node_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+    expr: roost_node_certificate_expiry_timestamp_seconds - time() < 14 * 86400 > 0
     for: 1h
     labels: {severity: warning}
     annotations:
       summary: The certificate of node {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
       description: After that no client connects to the node. Certificates are usually renewed 30 days before their end.
+      runbook: docs/RUNBOOK.md#roostcertificateexpires
+  - alert: RoostCertificateExpires
+    expr: roost_node_certificate_expiry_timestamp_seconds - time() <= 0
+    labels: {severity: critical}
+    annotations:
+      summary: The certificate of node {{ $labels.instance }} has expired.
+      description: Clients cannot connect to the node.
       runbook: docs/RUNBOOK.md#roostcertificateexpires
 
 - name: roost-replicas

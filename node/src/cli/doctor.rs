@@ -5,20 +5,20 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::net::SocketAddr;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use rustix::process::{Resource, getrlimit};
-use tokio::net::{TcpListener, TcpStream, lookup_host};
+use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
 use super::exit::{Exit, Failure};
 use super::node::Settings;
 use crate::config::Config;
 use crate::storage::rocks::disk_space;
+use crate::tls::public::Expiry;
 
 /// Number of syncs that are measured.
 const SYNCS: usize = 50;
@@ -72,10 +72,11 @@ pub(super) async fn run(args: Args) -> Result<Exit, Failure> {
         disk_syncs(&config.data_dir),
         clock(),
     ];
-    findings.extend(if running {
-        vec![finding(Verdict::Good, "node", "runs with this config")]
+    findings.extend(startup(&config, SystemTime::now()).await);
+    findings.push(if running {
+        finding(Verdict::Good, "node", "runs with this config")
     } else {
-        ports(&config).await
+        ports(&config)
     });
     findings.extend(other_nodes(&config).await);
     let mut out = io::stdout().lock();
@@ -234,25 +235,30 @@ fn clock() -> Finding {
     }
 }
 
-async fn ports(config: &Config) -> Vec<Finding> {
-    let listen = &config.listen;
-    let mut findings = Vec::new();
-    for (subject, address) in [
-        ("listen.client", listen.client),
-        ("listen.peer", listen.peer),
-        ("listen.http", listen.http),
-        ("listen.admin", listen.admin),
-    ] {
-        findings.push(port(subject, address).await);
+fn ports(config: &Config) -> Finding {
+    match crate::node::check_ports(config) {
+        Ok(()) => finding(Verdict::Good, "ports", "all are free"),
+        Err(error) => finding(Verdict::Fault, "ports", format!("{error:#}")),
     }
-    findings
 }
 
-async fn port(subject: &'static str, address: SocketAddr) -> Finding {
-    match TcpListener::bind(address).await {
-        Ok(_) => finding(Verdict::Good, subject, format!("{address} is free")),
-        Err(error) => finding(Verdict::Fault, subject, format!("{address}: {error}")),
-    }
+/// Runs the node's own startup checks, then checks the certificate's expiry.
+async fn startup(config: &Config, now: SystemTime) -> Vec<Finding> {
+    let resources = match crate::node::preflight(config).await {
+        Ok(resources) => resources,
+        Err(error) => return vec![finding(Verdict::Fault, "startup", format!("{error:#}"))],
+    };
+    let usable = "the configured certificate, keys and secrets can be loaded";
+    let expiry = resources.certificate.map(|certificate| {
+        let (verdict, text) = match certificate.check_expiry(now) {
+            Ok(()) => (Verdict::Good, "does not expire soon".to_owned()),
+            Err(soon @ Expiry::Soon(_)) => (Verdict::Warning, soon.to_string()),
+            Err(expired @ Expiry::Expired(_)) => (Verdict::Fault, expired.to_string()),
+        };
+        finding(verdict, "certificate", text)
+    });
+    let usable = finding(Verdict::Good, "startup", usable);
+    [usable].into_iter().chain(expiry).collect()
 }
 
 /// Checks the other initial nodes. A name that cannot be resolved is a fault: the cluster cannot be created. A node that does not
@@ -292,4 +298,60 @@ async fn other_nodes(config: &Config) -> Vec<Finding> {
         }
     });
     futures::future::join_all(found).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tls::development::SelfSigned;
+
+    async fn faults(config: &Config, now: SystemTime) -> String {
+        let findings = startup(config, now).await.into_iter();
+        let faults = findings.filter(|found| found.verdict == Verdict::Fault);
+        faults.map(|found| found.text).collect()
+    }
+
+    #[tokio::test]
+    async fn unusable_and_expired_certificates_are_faults() -> anyhow::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let mut config = Config::default();
+        config.tls.certificate = directory.path().join("tls.crt");
+        config.tls.key = directory.path().join("tls.key");
+        let made = SelfSigned::generate()?;
+        fs::write(&config.tls.certificate, made.certificate)?;
+        fs::write(&config.tls.key, made.key)?;
+        let now = SystemTime::now();
+        assert_eq!(faults(&config, now).await, "");
+
+        let far_future = now + Duration::from_secs(5_000 * 365 * 86_400);
+        assert!(faults(&config, far_future).await.contains("expired at"));
+
+        fs::write(&config.tls.key, SelfSigned::generate()?.key)?;
+        assert!(
+            faults(&config, now)
+                .await
+                .contains("cannot use the certificate")
+        );
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn a_missing_key_file_is_a_fault() {
+        let mut config = Config::default();
+        config.push.web_key_file = "/nonexistent/key.pem".into();
+        let faults = faults(&config, SystemTime::now()).await;
+        assert!(faults.contains("/nonexistent/key.pem"), "{faults}");
+    }
+
+    #[tokio::test]
+    async fn every_port_of_the_node_is_checked() -> io::Result<()> {
+        let taken = std::net::TcpListener::bind("127.0.0.1:0")?;
+        let mut config = Config::default();
+        config.listen.client.set_port(0);
+        config.listen.web = taken.local_addr()?;
+        let found = ports(&config);
+        assert_eq!(found.verdict, Verdict::Fault);
+        assert!(found.text.contains("listen.web"), "{found:?}");
+        Ok(())
+    }
 }

@@ -10,6 +10,7 @@ mod identity;
 mod listeners;
 mod local;
 mod moves;
+mod preflight;
 mod rebuild;
 mod reload;
 mod restore;
@@ -34,20 +35,20 @@ use crate::canary::Canary;
 use crate::config::Config;
 use crate::context::{Health, Newcomers, NodeContext, REQUEST_TIMEOUT, system_wall_clock};
 use crate::jobs::Worker;
-use crate::media::Bucket;
 use crate::metrics::{self, Exposition};
 use crate::peer::grpc::Dialer;
 use crate::peer::{LinkLimits, Links, Peers as _, StoreAges};
 use crate::services::Webhooks;
 use crate::storage::{Store, syncer::Syncer};
-use crate::tls::public::Certificate;
 use crate::types::NodeId;
 use crate::{push, sabotage, sms, telemetry, versions};
 use descriptors::Descriptors;
 use founding::Founding;
 use listeners::{Listeners, Ports};
+use preflight::Resources;
 
 pub use self::core::Core;
+pub(crate) use self::preflight::preflight;
 pub use self::reload::Load;
 pub use self::restore::{Restored, restore};
 
@@ -76,16 +77,17 @@ pub async fn run(config: Config, load: Load) -> anyhow::Result<Ended> {
     umask(Mode::from_raw_mode(0o077));
     let hangups = signal(SignalKind::hangup()).context("cannot wait for signals")?;
     let (metrics, filter) = configure(&config)?;
-    restore::check_is_over(&config.data_dir)?;
     let descriptors = Descriptors::claim(config.session.sessions_max);
     let ports = Ports::bind(&config, &descriptors)?;
     let serves_on = Duration::from_millis(config.drain_after_ms);
     let stop = stop::told(config.exit_with_stdin, serves_on).context("cannot wait for signals")?;
 
-    let certificate = load_certificate(&config).await?;
-    let sms_provider = sms::Provider::load(&config.sms)?;
-    let push_services = push::Services::load(&config.push)?;
-    let bucket = Bucket::open(&config.media).context("cannot use media.bucket")?;
+    let Resources {
+        certificate,
+        sms_provider,
+        push_services,
+        bucket,
+    } = preflight(&config).await?;
     make_data_dir(&config.data_dir)?;
     let (store, kept) = rebuild::open(&config, descriptors.store)?;
     let admin_servers = config.data_dir.join(ADMIN_SERVERS_FILE);
@@ -102,7 +104,9 @@ pub async fn run(config: Config, load: Load) -> anyhow::Result<Ended> {
 
     let listeners = Listeners::start(ports, &founding, certificate.as_ref()).await;
     if let Some(certificate) = certificate.clone() {
-        context.spawn(async move { certificate.follow().await });
+        let node = Arc::clone(context);
+        let report = move |warning| node.health.note("certificate", warning);
+        context.spawn(async move { certificate.follow(report).await });
     }
     let node = tokio::select! {
         node = join(&founding) => Some(node.inspect_err(damaged)?),
@@ -197,15 +201,10 @@ pub(crate) fn check_processor() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The certificate for clients, if there is one.
-async fn load_certificate(config: &Config) -> anyhow::Result<Option<Arc<Certificate>>> {
-    let tls = &config.tls;
-    if tls.certificate.as_os_str().is_empty() {
-        return Ok(None);
-    }
-    let (chain, key) = (tls.certificate.clone(), tls.key.clone());
-    let loaded = Certificate::load(chain, key, &config.cluster.tokens).await;
-    loaded.map(Some).context("tls.certificate and tls.key")
+/// Binds all ports as [`run`] does, and releases them again.
+pub(crate) fn check_ports(config: &Config) -> anyhow::Result<()> {
+    let descriptors = Descriptors::claim(config.session.sessions_max);
+    Ports::bind(config, &descriptors).map(drop)
 }
 
 /// Makes the data directory, or closes an existing one to other users.

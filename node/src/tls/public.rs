@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use humantime::format_rfc3339_seconds;
 use parking_lot::RwLock;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
@@ -17,6 +18,7 @@ use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::version::{TLS12, TLS13};
 use rustls::{CertificateError, DigitallySignedStruct, ServerConfig, SignatureScheme};
+use tokio::time::Instant;
 use yasna::tags::TAG_UTCTIME;
 
 use super::provider;
@@ -26,6 +28,24 @@ use crate::metrics;
 
 /// Interval between reads of the files.
 const INTERVAL: Duration = Duration::from_secs(60);
+/// Remaining validity below which a certificate causes a warning. The alert uses the same value.
+const WARN_BEFORE: Duration = Duration::from_secs(14 * 24 * 3600);
+/// Interval at which an unchanged expiry warning is logged again.
+const LOG_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// Why a usable certificate needs to be renewed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Expiry {
+    /// The certificate expires within 14 days, at this time.
+    #[error("tls.certificate expires at {}; renew it", format_rfc3339_seconds(*.0))]
+    Soon(SystemTime),
+    /// The certificate expired at this time.
+    #[error(
+        "tls.certificate expired at {}, so clients cannot connect; renew it",
+        format_rfc3339_seconds(*.0)
+    )]
+    Expired(SystemTime),
+}
 
 /// Why the files hold no usable certificate.
 #[derive(Debug, thiserror::Error)]
@@ -76,8 +96,22 @@ impl Certificate {
     }
 
     /// Takes new certificates from the files, and sets the metric of their expiry. Never returns.
-    pub async fn follow(&self) {
+    ///
+    /// Logs a warning while the certificate needs to be renewed, and passes it to `report`.
+    pub async fn follow(&self, report: impl Fn(Option<String>)) {
+        let mut logged: Option<(Expiry, Instant)> = None;
         loop {
+            let problem = self.check_expiry(SystemTime::now()).err();
+            report(problem.map(|problem| problem.to_string()));
+            if let Some(problem) = problem
+                && logged.is_none_or(|(last, at)| last != problem || at.elapsed() >= LOG_INTERVAL)
+            {
+                match problem {
+                    Expiry::Soon(_) => tracing::warn!("{problem}"),
+                    Expiry::Expired(_) => tracing::error!("{problem}"),
+                }
+                logged = Some((problem, Instant::now()));
+            }
             let expiry = self.expires_at().map(|at| at.duration_since(UNIX_EPOCH));
             if let Some(Ok(expiry)) = expiry {
                 metrics::CERTIFICATE_EXPIRY
@@ -107,6 +141,19 @@ impl Certificate {
     #[must_use]
     pub fn expires_at(&self) -> Option<SystemTime> {
         expiry(self.current.read().cert.first()?)
+    }
+
+    /// Checks that the certificate stays valid for at least 14 days after `now`.
+    ///
+    /// # Errors
+    /// See [`Expiry`]. A node still starts with such a certificate, because its replicas are needed
+    /// and it picks up a renewed one without a restart.
+    pub fn check_expiry(&self, now: SystemTime) -> Result<(), Expiry> {
+        match self.expires_at() {
+            Some(at) if at < now => Err(Expiry::Expired(at)),
+            Some(at) if at < now + WARN_BEFORE => Err(Expiry::Soon(at)),
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// The settings of a listener with this certificate. `protocols` are those of ALPN (RFC 7301), the preferred one first.
@@ -321,6 +368,31 @@ mod tests {
                 "a node does not start with it"
             );
         }
+    }
+
+    #[tokio::test]
+    async fn an_expiring_certificate_is_reported() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut parameters = CertificateParams::default();
+        parameters.not_after = rcgen::date_time_ymd(2020, 1, 1);
+        write(dir.path(), &SelfSigned::sign(&parameters).expect("signed"));
+        let loaded = load(dir.path()).await.expect("loaded");
+        let end = loaded.expires_at().expect("an expiry");
+        assert_eq!(loaded.check_expiry(end - WARN_BEFORE), Ok(()));
+        assert_eq!(loaded.check_expiry(end - INTERVAL), Err(Expiry::Soon(end)));
+        assert_eq!(
+            loaded.check_expiry(end + INTERVAL),
+            Err(Expiry::Expired(end))
+        );
+
+        let reported = RwLock::new(None);
+        let follow = loaded.follow(|warning| *reported.write() = warning);
+        assert!(futures::FutureExt::now_or_never(follow).is_none());
+        let warning = reported.into_inner().expect("a warning");
+        assert!(
+            warning.contains("expired at 2020-01-01T00:00:00Z"),
+            "{warning}"
+        );
     }
 
     /// Times from the year 2050 on have another encoding.
