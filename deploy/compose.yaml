@@ -25,11 +25,11 @@ x-node: &node
     # Clients are not encrypted. The ports below are open to this host only.
     ROOST__INSECURE: "true"
     ROOST__CANARY_INTERVAL_MS: "5000"
-    ROOST_LISTEN__CLIENT: 0.0.0.0:7400
-    ROOST_LISTEN__WEB: 0.0.0.0:7700
-    ROOST_LISTEN__XMPP: 0.0.0.0:5222
-    ROOST_LISTEN__PEER: 0.0.0.0:7500
-    ROOST_LISTEN__HTTP: 0.0.0.0:7600
+    ROOST_LISTEN__CLIENT: "[::]:7400"
+    ROOST_LISTEN__WEB: "[::]:7700"
+    ROOST_LISTEN__XMPP: "[::]:5222"
+    ROOST_LISTEN__PEER: "[::]:7500"
+    ROOST_LISTEN__HTTP: "[::]:7600"
     ROOST_CLUSTER__INITIAL_NODES: roost-1:7500,roost-2:7500,roost-3:7500
     # This token is public. Only these containers reach the nodes' port for each other. `roost token` prints a secret one.
     ROOST_CLUSTER__TOKENS: ${ROOST_CLUSTER__TOKENS:-only-for-this-host-only-for-this-host-00000}

@@ -5,6 +5,7 @@ kind: Service
 metadata:
   name: roost
 spec:
+  ipFamilyPolicy: PreferDualStack
   ports:
   - name: client
     port: 7400

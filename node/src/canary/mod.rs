@@ -6,7 +6,6 @@
 
 mod flights;
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,6 +22,7 @@ use roost_client::{
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use crate::context::NodeContext;
+use crate::listener::reachable;
 use crate::metrics;
 use crate::tls::public::Certificate;
 use crate::types::{CANARY, ShardId};
@@ -191,15 +191,6 @@ impl Canary {
             trust: self.trust.clone(),
             ..Options::new(self.servers.clone(), credentials)
         })
-    }
-}
-
-/// The address at which a client on this host reaches a listener.
-fn reachable(listen: SocketAddr) -> SocketAddr {
-    if listen.ip().is_unspecified() {
-        SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), listen.port())
-    } else {
-        listen
     }
 }
 

@@ -98,7 +98,8 @@ pub(super) async fn run(args: Args) -> Result<Exit, Failure> {
 }
 
 async fn node_runs(config: &Config) -> bool {
-    roost_local::get(config.listen.http, "/healthz", ANSWER_WITHIN)
+    let address = crate::listener::reachable(config.listen.http);
+    roost_local::get(address, "/healthz", ANSWER_WITHIN)
         .await
         .is_ok()
 }

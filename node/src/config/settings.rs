@@ -131,7 +131,8 @@ section! {
 }
 
 section! {
-    /// Where the node listens, each `address:port`.
+    /// Where the node listens, each `address:port`. `[::]` is every IPv4 and IPv6 address, and
+    /// also works on a host without IPv6.
     Listen {
         /// For clients (gRPC). Beyond loopback it needs `tls.certificate` or `insecure`.
         client: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 7400));

@@ -305,3 +305,16 @@ fn memory_is_divided_completely() {
         assert_eq!(storage.block_cache_bytes(), cached * mib);
     }
 }
+
+/// Regression: with `0.0.0.0`, neither probes nor peers reached a pod in an IPv6-only cluster.
+#[test]
+fn the_kubernetes_manifests_listen_on_both_ip_families() {
+    let manifest =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/kubernetes/base/roost.toml");
+    let text = read(&manifest).expect("a readable file");
+    let listen = parse_file(&manifest, &text).expect("a valid config")["listen"].clone();
+    for (port, address) in listen.as_table().expect("a section") {
+        let address = address.as_str().expect("text");
+        assert!(address.starts_with("[::]:"), "listen.{port} is {address}");
+    }
+}

@@ -12,6 +12,7 @@
 mod anonymous;
 pub mod http2;
 mod requests;
+mod socket;
 #[cfg(test)]
 mod tests;
 
@@ -23,7 +24,7 @@ use std::time::Duration;
 
 use hyper::http::Extensions;
 use parking_lot::Mutex;
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -38,9 +39,7 @@ pub(crate) use requests::STRANGERS_BYTES_MAX;
 #[cfg(test)]
 pub(crate) use requests::STRANGERS_REQUESTS_MAX;
 pub use requests::requests;
-
-/// Maximum number of connections that wait to be accepted. The system lowers it to its own limit, `net.core.somaxconn`.
-const BACKLOG: u32 = 65_535;
+pub(crate) use socket::{listen, reachable};
 
 /// Interval between checks for anonymous connections that have been silent for too long.
 const TICK: Duration = Duration::from_secs(1);
@@ -202,17 +201,6 @@ impl Listener {
             }
         }
     }
-}
-
-fn listen(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = match address {
-        SocketAddr::V4(_) => TcpSocket::new_v4()?,
-        SocketAddr::V6(_) => TcpSocket::new_v6()?,
-    };
-    // Allows binding a port whose former connections are still closing.
-    socket.set_reuseaddr(true)?;
-    socket.bind(address)?;
-    socket.listen(BACKLOG)
 }
 
 /// Whether the client closed the connection before it was accepted.
