@@ -8,8 +8,8 @@ use roost_chaos_tests::runner::{matrix, scenario};
 use toml::{Table, Value};
 
 use crate::config::{
-    Advertise, App, Cluster, Config, Documentation, Listen, Log, Media, Push, Queue, Raft, Session,
-    Sms, Storage, Tls, Web, Xmpp,
+    Advertise, App, Cluster, Config, Documentation, Listen, Log, Media, Proxy, Push, Queue, Raft,
+    Session, Sms, Storage, Tls, Web, Xmpp,
 };
 use crate::metrics::ALL;
 
@@ -86,6 +86,7 @@ fn settings() -> String {
         ("listen", Listen::documentation()),
         ("tls", Tls::documentation()),
         ("advertise", Advertise::documentation()),
+        ("proxy", Proxy::documentation()),
         ("cluster", Cluster::documentation()),
         ("raft", Raft::documentation()),
         ("queue", Queue::documentation()),

@@ -8,8 +8,8 @@
 //! and however many nodes a user calls.
 //!
 //! A limit for addresses applies to a network: one IPv4 address, or an IPv6 prefix of [`NETWORK_BITS`]. It does not apply to addresses
-//! that are not public, such as loopback. Strangers have such an address only if a proxy or load balancer is in front of the node, and
-//! then all clients have the same one.
+//! that are not public, such as loopback. Strangers have such an address only behind a proxy that
+//! is missing from the `[proxy]` settings, and then all clients have the same one.
 //!
 //! Networks are spread over 65,536 buckets by a hash that strangers cannot compute. Networks in the same bucket share its limits, so the
 //! memory is bounded, and no network is ever forgotten to make room for another.

@@ -6,6 +6,7 @@
 
 mod flights;
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,7 +23,6 @@ use roost_client::{
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use crate::context::NodeContext;
-use crate::listener::reachable;
 use crate::metrics;
 use crate::tls::public::Certificate;
 use crate::types::{CANARY, ShardId};
@@ -51,7 +51,11 @@ pub(crate) struct Canary {
 
 impl Canary {
     /// The canary, if the config turns it on. It trusts only the node's own `certificate`, whatever names that has.
-    pub(crate) fn of(context: &NodeContext, certificate: Option<Arc<Certificate>>) -> Option<Self> {
+    pub(crate) fn of(
+        context: &NodeContext,
+        server: SocketAddr,
+        certificate: Option<Arc<Certificate>>,
+    ) -> Option<Self> {
         let config = &context.config;
         let (scheme, trust) = match certificate {
             Some(certificate) => ("https", Trust::Verifier(certificate)),
@@ -61,7 +65,7 @@ impl Canary {
         (!interval.is_zero()).then(|| Self {
             interval,
             time_to_live: TIME_TO_LIVE_MAX.min(Duration::from_millis(config.queue.ttl_max_ms)),
-            servers: vec![format!("{scheme}://{}", reachable(config.listen.client))],
+            servers: vec![format!("{scheme}://{server}")],
             admin: format!("http://{}", config.listen.admin),
             trust,
             data_dir: config.data_dir.clone(),

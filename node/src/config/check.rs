@@ -6,7 +6,7 @@ use std::path::Path;
 use reqwest::Url;
 use tracing_subscriber::EnvFilter;
 
-use super::{Cluster, Config, Error, SmsProvider};
+use super::{Cluster, Config, Error, Forwarding, SmsProvider};
 
 impl Config {
     /// Refuses a config that no node can run with.
@@ -25,6 +25,7 @@ impl Config {
         self.check_log()?;
         self.check_names()?;
         self.check_addresses()?;
+        self.check_proxy()?;
         self.check_cluster()?;
         require(
             is_domain(&self.xmpp.domain),
@@ -90,6 +91,34 @@ impl Config {
             check_advertised("advertise.client", &self.advertise.client, listen.client)?;
         }
         check_advertised("advertise.peer", &self.advertise.peer, listen.peer)
+    }
+
+    fn check_proxy(&self) -> Result<(), Error> {
+        let proxy = &self.proxy;
+        let trusted = proxy.trusted_networks()?;
+        require(
+            trusted.iter().all(|network| network.prefix_len() > 0),
+            "proxy.trusted",
+            "covers every address, so any client could forge its address: list only the proxies",
+        )?;
+        let ports = [proxy.client, proxy.web, proxy.xmpp, proxy.xmpps];
+        require(
+            trusted.is_empty() == (ports == [Forwarding::Off; 4]),
+            "proxy.trusted",
+            "must be set together with proxy.client, proxy.web, proxy.xmpp or proxy.xmpps",
+        )?;
+        for (key, port) in [("proxy.xmpp", proxy.xmpp), ("proxy.xmpps", proxy.xmpps)] {
+            require(
+                port != Forwarding::XForwardedFor,
+                key,
+                "must be proxy-protocol, because XMPP has no HTTP headers",
+            )?;
+        }
+        require(
+            proxy.web == Forwarding::Off || !self.web.url.is_empty(),
+            "web.url",
+            "must be set to the proxy's public URL, because proxy.web is set",
+        )
     }
 
     fn check_cluster(&self) -> Result<(), Error> {

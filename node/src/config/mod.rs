@@ -13,9 +13,10 @@ mod settings;
 
 use std::fs;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
+use ipnet::IpNet;
 use toml::{Table, Value};
 
 pub use check::is_loopback;
@@ -23,8 +24,8 @@ pub use reload::{RELOADED, Reloaded};
 #[cfg(test)]
 pub(crate) use settings::Documentation;
 pub use settings::{
-    Advertise, App, Cluster, Config, Listen, Log, LogFormat, Media, Push, Queue, Raft, Session,
-    Sms, SmsProvider, Storage, Tls, Token, Web, Xmpp,
+    Advertise, App, Cluster, Config, Forwarding, Listen, Log, LogFormat, Media, Proxy, Push, Queue,
+    Raft, Session, Sms, SmsProvider, Storage, Tls, Token, Web, Xmpp,
 };
 
 /// An error in a config.
@@ -167,7 +168,10 @@ impl Config {
     /// The address that clients are given for this node; empty if there is none.
     #[must_use]
     pub fn advertised_client(&self) -> String {
-        if self.advertise.client.is_empty() && self.listen.client.ip().is_unspecified() {
+        // Clients of a proxy cannot reach the listen address, and must not bypass the proxy.
+        let is_hidden =
+            self.listen.client.ip().is_unspecified() || self.proxy.client != Forwarding::Off;
+        if self.advertise.client.is_empty() && is_hidden {
             return String::new();
         }
         advertised(&self.advertise.client, self.listen.client)
@@ -218,8 +222,37 @@ impl Config {
             client, web, xmpp, ..
         } = self.listen;
         let is_open = |address: &SocketAddr| !address.ip().is_loopback();
-        let open = [client, web, xmpp].into_iter().find(is_open);
+        let open = [client, web, xmpp]
+            .into_iter()
+            .chain(self.xmpps())
+            .find(is_open);
         open.filter(|_| self.tls.certificate.as_os_str().is_empty())
+    }
+
+    /// Returns `listen.xmpps` if that port is open: the node or a proxy terminates its TLS.
+    #[must_use]
+    pub fn xmpps(&self) -> Option<SocketAddr> {
+        let has_certificate = !self.tls.certificate.as_os_str().is_empty();
+        (has_certificate || self.proxy.xmpps != Forwarding::Off).then_some(self.listen.xmpps)
+    }
+}
+
+impl Proxy {
+    /// Parses `trusted`.
+    ///
+    /// # Errors
+    /// When an entry is neither an IP address nor a CIDR range.
+    pub fn trusted_networks(&self) -> Result<Vec<IpNet>, Error> {
+        let parse = |text: &String| {
+            let network = text
+                .parse()
+                .or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
+            network.map_err(|_| Error::Refused {
+                key: "proxy.trusted",
+                problem: "must be a list of IP addresses or CIDR ranges, such as 10.0.0.0/24",
+            })
+        };
+        self.trusted.iter().map(parse).collect()
     }
 }
 

@@ -103,6 +103,8 @@ section! {
         tls: Tls = Tls::default();
         /// The addresses that the node gives to others.
         advertise: Advertise = Advertise::default();
+        /// Reverse proxies and load balancers in front of the node.
+        proxy: Proxy = Proxy::default();
         /// Settings of the whole cluster.
         cluster: Cluster = Cluster::default();
         /// Consensus within a shard.
@@ -140,7 +142,8 @@ section! {
         web: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 7700));
         /// For XMPP clients. With `tls.certificate` they must use STARTTLS, otherwise they may.
         xmpp: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 5222));
-        /// For XMPP clients that begin with TLS. Only open with `tls.certificate`.
+        /// For XMPP clients that begin with TLS. Only open with `tls.certificate`, or with
+        /// `proxy.xmpps` if the proxy terminates TLS.
         xmpps: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 5223));
         /// For other nodes (gRPC), always encrypted.
         peer: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 7500));
@@ -167,10 +170,30 @@ section! {
     Advertise {
         /// Clients get this address when their own node stops and sends them to this one. If it is empty and the node
         /// listens on every address (`0.0.0.0`), clients are not sent to this node: they connect again to the address
-        /// that they have, for instance a load balancer's.
+        /// that they have, for instance a load balancer's. The same holds if it is empty and
+        /// `proxy.client` is set.
         client: String = String::new();
         /// For other nodes. Required when the node listens on every address, because other nodes cannot connect to `0.0.0.0`.
         peer: String = String::new();
+    }
+}
+
+section! {
+    /// Reverse proxies and load balancers in front of the node. Per-address limits use the client
+    /// address that they report. See [Behind a proxy](OPERATIONS.md#behind-a-proxy).
+    Proxy {
+        /// IP addresses or CIDR ranges of the proxies, such as `10.0.0.0/24`. Connections from any
+        /// other address are treated as direct clients.
+        trusted: Vec<String> = Vec::new();
+        /// How the proxies report the client address on `listen.client`: `x-forwarded-for`, or
+        /// `proxy-protocol` (version 1 or 2, then required from them). Empty: they do not.
+        client: Forwarding = Forwarding::Off;
+        /// The same for `listen.web`.
+        web: Forwarding = Forwarding::Off;
+        /// The same for `listen.xmpp`, which supports only `proxy-protocol`.
+        xmpp: Forwarding = Forwarding::Off;
+        /// The same for `listen.xmpps`, which supports only `proxy-protocol`.
+        xmpps: Forwarding = Forwarding::Off;
     }
 }
 
@@ -411,6 +434,20 @@ fn host_name() -> String {
         "" => "node".to_owned(),
         name => name.to_owned(),
     }
+}
+
+/// The way in which a proxy reports a client's address.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Forwarding {
+    /// Not at all: the socket's peer is the client.
+    #[default]
+    #[serde(rename = "")]
+    Off,
+    /// In the `X-Forwarded-For` header of each HTTP request.
+    XForwardedFor,
+    /// In a PROXY protocol header at the start of each connection.
+    ProxyProtocol,
 }
 
 /// The service that sends text messages.

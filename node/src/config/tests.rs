@@ -318,3 +318,32 @@ fn the_kubernetes_manifests_listen_on_both_ip_families() {
         assert!(address.starts_with("[::]:"), "listen.{port} is {address}");
     }
 }
+
+#[test]
+fn proxy_settings_that_are_unsafe_or_ineffective_are_refused() {
+    let (trusted, client) = (
+        "proxy.trusted=10.0.0.0/24,::1",
+        "proxy.client=x-forwarded-for",
+    );
+    let config = load("", &[], &[trusted, client]).expect("valid");
+    assert_eq!(config.advertised_client(), "", "clients stay at the proxy");
+    for (flags, expected) in [
+        (&[trusted][..], "together"),
+        (&[client], "together"),
+        (&[client, "proxy.trusted=proxy.example"], "CIDR"),
+        (&[client, "proxy.trusted=0.0.0.0/0"], "every address"),
+        (&[trusted, "proxy.xmpp=x-forwarded-for"], "no HTTP headers"),
+        (&[trusted, "proxy.web=proxy-protocol"], "web.url"),
+        (
+            &[
+                trusted,
+                "proxy.xmpps=proxy-protocol",
+                "listen.xmpps=[::]:5223",
+            ],
+            "without encryption",
+        ),
+    ] {
+        let error = refused("", &[], flags);
+        assert!(error.contains(expected), "{flags:?}: {error}");
+    }
+}

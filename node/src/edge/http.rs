@@ -124,7 +124,8 @@ async fn serve(listener: Listener, routes: Router, stopping: CancellationToken) 
     let mut http1 = Builder::new();
     http1.timer(TokioTimer::new());
     let (routes, connections) = (Routes::from(routes), TaskTracker::new());
-    let serve = |stream, permit| {
+    let stopped = stopping.clone();
+    let serve = move |stream, permit| {
         let requests = requests(routes.clone(), permit, None);
         let serving = http1.serve_connection(TokioIo::new(stream), requests);
         let stopping = stopping.clone();
@@ -134,7 +135,6 @@ async fn serve(listener: Listener, routes: Router, stopping: CancellationToken) 
             }
         }
     };
-    let stopped = stopping.clone();
     listener.accept(connections.clone(), stopped, serve).await;
     connections.close();
     connections.wait().await;

@@ -44,7 +44,7 @@ pub(crate) async fn serve(
     let connections = TaskTracker::new();
     let (tasks, until) = (connections.clone(), stopped.clone());
     let accepting = async move {
-        let serve = |stream, place| http2.clone().connection(stream, place);
+        let serve = move |stream, place| http2.clone().connection(stream, place);
         listener.accept(tasks, until, serve).await;
     };
     // Also stops accepting when this call is dropped: a runtime waits for its blocking threads when it ends.

@@ -3,7 +3,7 @@
 //! A page keeps its device's key in the browser. So its policy lets it connect to the nodes of this cluster only, and only pages
 //! of these nodes and of `web.origins` can use the answers of this port.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use axum::extract::ws::WebSocketUpgrade;
 use axum::extract::{Request, State};
@@ -21,6 +21,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::io::InspectReader;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::service::Routes;
 use tonic_web::GrpcWebLayer;
 use tower::Layer as _;
@@ -59,22 +60,30 @@ struct Web {
 struct Sockets {
     ended: CancellationToken,
     open: TaskTracker,
+    /// The client that upgraded the connection. A proxy may have used it for other clients before.
+    client: Arc<OnceLock<Connection>>,
 }
 
 impl Sockets {
+    /// Registers a WebSocket of `client`, which is open until the token is dropped.
+    fn register(&self, client: &Connection) -> TaskTrackerToken {
+        self.client.get_or_init(|| client.clone());
+        self.open.token()
+    }
+
     /// Ends the WebSockets of a client that sends many bytes before its login. A message is in memory until it is whole, and its size
     /// can only be bounded for the whole connection.
-    fn bounded<S>(
-        &self,
-        stream: S,
-        permit: Arc<ConnectionPermit>,
-    ) -> impl AsyncRead + AsyncWrite + Unpin + Send + use<S>
+    fn bounded<S>(&self, stream: S) -> impl AsyncRead + AsyncWrite + Unpin + Send + use<S>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let (sockets, mut bytes) = (self.clone(), 0);
         InspectReader::new(stream, move |read: &[u8]| {
-            if !sockets.open.is_empty() && !permit.is_known() {
+            if sockets
+                .client
+                .get()
+                .is_some_and(|client| !client.is_known())
+            {
                 bytes += read.len();
                 if bytes > STRANGERS_BYTES_MAX {
                     sockets.ended.cancel();
@@ -103,7 +112,8 @@ pub(crate) async fn serve(
     });
     let tls = tls.map(TlsAcceptor::from);
     let connections = TaskTracker::new();
-    let serve = |stream, permit| {
+    let stopped = stopping.clone();
+    let serve = move |stream, permit| {
         let (routes, tls, stopping) = (routes.clone(), tls.clone(), stopping.clone());
         // Boxed, because the future that can be cancelled would have room for it twice.
         let serving = Box::pin(async move {
@@ -119,7 +129,6 @@ pub(crate) async fn serve(
             stopping.run_until_cancelled(serving).await;
         }
     };
-    let stopped = stopping.clone();
     listener.accept(connections.clone(), stopped, serve).await;
     connections.close();
     connections.wait().await;
@@ -131,7 +140,7 @@ where
 {
     let sockets = Sockets::default();
     let _ended = sockets.ended.clone().drop_guard();
-    let stream = sockets.bounded(stream, Arc::clone(&permit));
+    let stream = sockets.bounded(stream);
     let routes = routes.layer(Extension(sockets.clone()));
     let requests = listener::requests(Routes::from(routes), Arc::clone(&permit), None);
     let mut http1 = Builder::new();
@@ -270,7 +279,7 @@ async fn session(
 ) -> Result<Response, Refused> {
     let sessions = Arc::clone(requests::sessions(&web.gate)?);
     let bytes_max = frames::bytes_max(&web.gate.context.config.queue);
-    let is_open = sockets.open.token();
+    let is_open = sockets.register(&connection);
     let upgrade = upgrade
         .max_message_size(bytes_max)
         .max_frame_size(bytes_max);
@@ -289,7 +298,7 @@ async fn websocket(
 ) -> Response {
     let bytes_max = web.xmpp.stanza_bytes_max();
     let upgrade = upgrade.protocols(["xmpp"]);
-    let is_open = sockets.open.token();
+    let is_open = sockets.register(&connection);
     upgrade
         .max_message_size(bytes_max)
         .max_frame_size(bytes_max)

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::network_of;
 
 /// A provider gives most customers an IPv6 prefix of this length, or an IPv4 address.
-const NETWORK_BITS: u32 = 64;
+pub(super) const NETWORK_BITS: u32 = 64;
 
 /// A connection that has made a valid request is closed when it makes no further one for this long. It may hold answers without an
 /// end, or read slowly. A phone in a bad network gets the chat for browsers within this time.
@@ -74,6 +74,17 @@ impl Anonymous {
             self.change_network(network, |ids| {
                 ids.remove(&(was, id)) && ids.insert((true, id))
             });
+        }
+    }
+
+    /// Moves a connection to the network of the client that a proxy has reported.
+    pub(super) fn set_address(&mut self, id: u64, address: IpAddr) {
+        if let Some(connection) = self.connections.get_mut(&id) {
+            let network = network_of(address, NETWORK_BITS);
+            let former = std::mem::replace(&mut connection.network, network);
+            let key = (connection.has_asked, id);
+            self.change_network(former, |ids| ids.remove(&key));
+            self.change_network(network, |ids| ids.insert(key));
         }
     }
 

@@ -56,7 +56,7 @@ impl Http2 {
     /// Accepts connections until the node is stopping, and returns when all have ended.
     pub async fn serve(self: Arc<Self>, listener: Listener) {
         let (connections, stopped) = (TaskTracker::new(), self.stopping.clone());
-        let serve = |stream, permit| Arc::clone(&self).connection(stream, permit);
+        let serve = move |stream, permit| Arc::clone(&self).connection(stream, permit);
         listener.accept(connections.clone(), stopped, serve).await;
         connections.close();
         connections.wait().await;

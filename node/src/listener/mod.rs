@@ -8,20 +8,26 @@
 //! At the maximum, a new connection replaces an anonymous one ([`anonymous`] chooses which); if there is none, the new one
 //! is closed. A connection that has logged in is never closed to make room, and needs no task or timer of its own here.
 //! [`requests`] limits what an anonymous connection can take of the node's memory.
+//!
+//! This module is the only source of client addresses. Behind a trusted proxy ([`proxy`]),
+//! [`Connection::address`] and the limits here use the address that the proxy reports.
 
 mod anonymous;
 pub mod http2;
+mod proxy;
 mod requests;
 mod socket;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use hyper::HeaderMap;
 use hyper::http::Extensions;
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
@@ -31,10 +37,12 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::config::Forwarding;
 use crate::metrics;
 use crate::telemetry::Throttle;
 use crate::types::NodeId;
-use anonymous::Anonymous;
+use anonymous::{Anonymous, NETWORK_BITS};
+pub use proxy::Proxies;
 pub(crate) use requests::STRANGERS_BYTES_MAX;
 #[cfg(test)]
 pub(crate) use requests::STRANGERS_REQUESTS_MAX;
@@ -59,6 +67,7 @@ pub struct Bounds {
 /// A bound port.
 pub struct Listener {
     socket: TcpListener,
+    proxies: Proxies,
     admission: Arc<Admission>,
 }
 
@@ -67,19 +76,87 @@ pub struct Listener {
 #[derive(Debug)]
 pub struct ConnectionPermit {
     id: u64,
+    /// The socket's peer, or the source in its PROXY protocol header.
     address: IpAddr,
+    clients: Clients,
+    admission: Arc<Admission>,
+}
+
+/// The clients that use one connection.
+#[derive(Debug)]
+enum Clients {
+    /// A single client, connected directly or through a TCP proxy.
+    One(Arc<ClientState>),
+    /// The clients of an HTTP proxy that have open requests, by network. Each is limited as if it
+    /// had its own connection, so that it neither inherits another's login nor uses up their quota.
+    Forwarded(Proxies, Mutex<BTreeMap<IpAddr, Weak<ClientState>>>),
+}
+
+/// Login state and resource usage of one client on one connection.
+#[derive(Debug, Default)]
+struct ClientState {
     /// The client has logged in, or is another node.
     is_known: AtomicBool,
     /// Open requests, and the bytes of them that are in memory before a login.
     requests: AtomicU32,
     bytes: AtomicUsize,
-    admission: Arc<Admission>,
+}
+
+impl ClientState {
+    fn is_known(&self) -> bool {
+        self.is_known.load(Ordering::Relaxed)
+    }
 }
 
 impl ConnectionPermit {
-    /// Whether the client has logged in, or is another node.
-    pub(crate) fn is_known(&self) -> bool {
-        self.is_known.load(Ordering::Relaxed)
+    /// Returns the address and the state of the client that sent a request with these headers.
+    fn client(&self, headers: &HeaderMap) -> (IpAddr, Arc<ClientState>) {
+        let (proxies, clients) = match &self.clients {
+            Clients::One(client) => return (self.address, Arc::clone(client)),
+            Clients::Forwarded(proxies, clients) => (proxies, clients),
+        };
+        let address = proxies.forwarded_for(self.address, headers);
+        self.attribute_to(address);
+        let network = network_of(address, NETWORK_BITS);
+        let mut clients = clients.lock();
+        let client = clients.get(&network).and_then(Weak::upgrade);
+        let client = client.unwrap_or_else(|| {
+            let client = Arc::default();
+            clients.retain(|_, client| client.strong_count() > 0);
+            clients.insert(network, Arc::downgrade(&client));
+            client
+        });
+        (address, client)
+    }
+
+    /// Takes the client's address from the PROXY protocol header. Returns false if there is none.
+    async fn read_proxy_header(&mut self, stream: &mut TcpStream) -> bool {
+        static MISSING: Throttle = Throttle::new();
+        match proxy::read_header(stream).await {
+            Ok(client) => {
+                self.address = client.unwrap_or(self.address);
+                self.attribute_to(self.address);
+                true
+            }
+            Err(error) => {
+                // A TCP health check closes the connection without sending anything.
+                if error.kind() == ErrorKind::InvalidData
+                    && let Some(times) = MISSING.count()
+                {
+                    tracing::warn!(
+                        times,
+                        "a trusted proxy sent no valid PROXY protocol header; check [proxy]"
+                    );
+                }
+                false
+            }
+        }
+    }
+
+    /// Counts the connection for the network of `address` when one must be closed to make room.
+    fn attribute_to(&self, address: IpAddr) {
+        let mut connections = self.admission.connections.lock();
+        connections.anonymous.set_address(self.id, address);
     }
 }
 
@@ -88,7 +165,9 @@ impl ConnectionPermit {
 #[derive(Clone, Debug, Default)]
 pub struct Connection {
     permit: Weak<ConnectionPermit>,
-    /// The client's address. `None` for a call within the process.
+    client: Option<Arc<ClientState>>,
+    /// The client's address, as reported by a trusted proxy if there is one. `None` for a call
+    /// within the process.
     pub address: Option<IpAddr>,
     /// The node at the other end, if its certificate names one.
     pub node: Option<NodeId>,
@@ -135,7 +214,11 @@ impl Listener {
             open: metrics::CONNECTIONS.of(port),
             crowded: Throttle::new(),
         });
-        Ok(Self { socket, admission })
+        Ok(Self {
+            socket,
+            proxies: Proxies::default(),
+            admission,
+        })
     }
 
     /// Listens at a further address. Its connections and those of this port are counted and bounded together.
@@ -145,8 +228,15 @@ impl Listener {
     pub fn bind_another(&self, address: SocketAddr) -> io::Result<Self> {
         Ok(Self {
             socket: listen(address)?,
+            proxies: Proxies::default(),
             admission: Arc::clone(&self.admission),
         })
+    }
+
+    /// Takes client addresses from these proxies.
+    #[must_use]
+    pub fn behind(self, proxies: Proxies) -> Self {
+        Self { proxies, ..self }
     }
 
     /// The address of the port.
@@ -163,10 +253,11 @@ impl Listener {
         self,
         tasks: TaskTracker,
         stopped: CancellationToken,
-        serve: impl Fn(TcpStream, Arc<ConnectionPermit>) -> F,
+        serve: impl Fn(TcpStream, Arc<ConnectionPermit>) -> F + Send + Sync + 'static,
     ) where
         F: Future<Output = ()> + Send + 'static,
     {
+        let serve = Arc::new(serve);
         let failures = Throttle::new();
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -185,7 +276,7 @@ impl Listener {
                         && stream.set_nodelay(true).is_ok()
                     {
                         let id = permit.id;
-                        let task = tasks.spawn(serve(stream, permit)).abort_handle();
+                        let task = self.spawn(stream, permit, &tasks, &stopped, &serve);
                         let mut connections = self.admission.connections.lock();
                         connections.anonymous.is_served_by(id, task);
                     }
@@ -201,6 +292,40 @@ impl Listener {
             }
         }
     }
+
+    /// Spawns the task of a connection.
+    fn spawn<F>(
+        &self,
+        mut stream: TcpStream,
+        mut permit: ConnectionPermit,
+        tasks: &TaskTracker,
+        stopped: &CancellationToken,
+        serve: &Arc<impl Fn(TcpStream, Arc<ConnectionPermit>) -> F + Send + Sync + 'static>,
+    ) -> AbortHandle
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let task = match self.proxies.forwarding_from(permit.address) {
+            Forwarding::Off => tasks.spawn(serve(stream, Arc::new(permit))),
+            Forwarding::XForwardedFor => {
+                permit.clients = Clients::Forwarded(self.proxies.clone(), Mutex::default());
+                tasks.spawn(serve(stream, Arc::new(permit)))
+            }
+            Forwarding::ProxyProtocol => {
+                let (serve, stopped) = (Arc::clone(serve), stopped.clone());
+                // The header is read in the task, so a slow one delays no other connection and
+                // falls under the time limit for the first request.
+                tasks.spawn(async move {
+                    let reading =
+                        stopped.run_until_cancelled(permit.read_proxy_header(&mut stream));
+                    if Box::pin(reading).await == Some(true) {
+                        serve(stream, Arc::new(permit)).await;
+                    }
+                })
+            }
+        };
+        task.abort_handle()
+    }
 }
 
 /// Whether the client closed the connection before it was accepted.
@@ -213,7 +338,7 @@ fn went_away(error: ErrorKind) -> bool {
 
 impl Admission {
     /// Counts a new connection, if there is room or room can be made.
-    async fn admit(self: &Arc<Self>, address: IpAddr) -> Option<Arc<ConnectionPermit>> {
+    async fn admit(self: &Arc<Self>, address: IpAddr) -> Option<ConnectionPermit> {
         if !self.make_room().await {
             self.count_crowded("refused");
             return None;
@@ -226,14 +351,12 @@ impl Admission {
         drop(connections);
         self.open.increment(1.0);
         let admission = Arc::clone(self);
-        Some(Arc::new(ConnectionPermit {
+        Some(ConnectionPermit {
             id,
             address,
-            is_known: AtomicBool::new(false),
-            requests: AtomicU32::new(0),
-            bytes: AtomicUsize::new(0),
+            clients: Clients::One(Arc::default()),
             admission,
-        }))
+        })
     }
 
     /// Returns true if there is room. If not, closes an anonymous connection and waits until its file is closed.
@@ -302,15 +425,31 @@ impl std::fmt::Debug for Admission {
 }
 
 impl Connection {
-    /// The connection with this permit. `node` is the node at the other end, if its certificate names one.
+    /// The connection with this permit, for a protocol other than HTTP. HTTP services get theirs
+    /// from [`Connection::of`].
     #[must_use]
-    pub fn new(permit: &Arc<ConnectionPermit>, node: Option<NodeId>) -> Self {
+    pub fn new(permit: &Arc<ConnectionPermit>) -> Self {
+        let (address, client) = permit.client(&HeaderMap::new());
+        Self::of_client(permit, address, client)
+    }
+
+    fn of_client(
+        permit: &Arc<ConnectionPermit>,
+        address: IpAddr,
+        client: Arc<ClientState>,
+    ) -> Self {
         Self {
             permit: Arc::downgrade(permit),
-            address: Some(permit.address),
-            node,
+            client: Some(client),
+            address: Some(address),
+            node: None,
             is_page: false,
         }
+    }
+
+    /// Whether the client has logged in, or is another node.
+    pub(crate) fn is_known(&self) -> bool {
+        self.client.as_ref().is_none_or(|client| client.is_known())
     }
 
     /// The connection that a request came over.
@@ -326,8 +465,8 @@ impl Connection {
 
     /// Notes a valid credential: the connection is never closed to make room.
     pub fn has_logged_in(&self) {
-        if let Some(permit) = self.permit.upgrade() {
-            permit.is_known.store(true, Ordering::Relaxed);
+        if let Some(client) = &self.client {
+            client.is_known.store(true, Ordering::Relaxed);
         }
         self.with_anonymous(|anonymous, id| drop(anonymous.remove(id)));
     }

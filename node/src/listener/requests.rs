@@ -2,6 +2,8 @@
 //!
 //! Until its client has logged in, a connection gets few open requests, few bytes and little time. Without these limits, strangers
 //! could fill the memory of a node over a few connections: with requests that never end, or with answers that never end.
+//!
+//! On a connection from an HTTP proxy, these limits apply to each client separately.
 
 use std::convert::Infallible;
 use std::pin::{Pin, pin};
@@ -21,7 +23,7 @@ use tokio::time::timeout;
 use tonic::Status;
 use tonic::service::Routes;
 
-use super::{Connection, ConnectionPermit};
+use super::{ClientState, Connection, ConnectionPermit};
 use crate::types::NodeId;
 
 /// Open requests of a connection before its login. A request is open until the client has the whole answer, so streams without an
@@ -39,12 +41,12 @@ const UNANSWERED_MAX: u32 = 512;
 pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 
 /// An open request of a connection.
-struct Open(Arc<ConnectionPermit>);
+struct Open(Arc<ClientState>);
 
 /// The content of a request.
 struct Content<B> {
     body: B,
-    permit: Arc<ConnectionPermit>,
+    client: Arc<ClientState>,
     /// Bytes that count in [`STRANGERS_BYTES_MAX`].
     counted: usize,
 }
@@ -54,6 +56,8 @@ pub struct Answer {
     body: tonic::body::Body,
     /// Before the login, the request is open until its answer has ended.
     open: Option<Open>,
+    /// Keeps the login of a proxy's client for as long as it has an open stream.
+    _client: Option<Arc<ClientState>>,
 }
 
 /// Answers the requests of a connection, and tells the services which connection each came over. `node` is the node at the other
@@ -67,24 +71,29 @@ where
     B: Body<Data = Bytes> + Unpin + Send + 'static,
     B::Error: Into<BoxError>,
 {
-    if node.is_some() {
-        permit.is_known.store(true, Ordering::Relaxed);
-    }
     let routes = TowerToHyperService::new(routes);
     service_fn(move |request: Request<B>| {
-        let (permit, is_call) = (Arc::clone(&permit), is_call(&request));
-        let open = Open::begin(&permit);
+        let is_call = is_call(&request);
+        let (address, client) = permit.client(request.headers());
+        if node.is_some() {
+            client.is_known.store(true, Ordering::Relaxed);
+        }
+        let open = Open::begin(&client);
         let answering = open.is_some().then(|| {
             let mut request = request.map(|body| Content {
                 body,
-                permit: Arc::clone(&permit),
+                client: Arc::clone(&client),
                 counted: 0,
             });
-            let connection = Connection::new(&permit, node);
+            let mut connection = Connection::of_client(&permit, address, Arc::clone(&client));
+            connection.node = node;
             request.extensions_mut().insert(connection);
             routes.call(request)
         });
+        let permit = Arc::clone(&permit);
         async move {
+            // HTTP/2 runs each request in its own task, which may outlive the connection's.
+            let _permit = permit;
             let (Some(open), Some(answering)) = (open, answering) else {
                 let why =
                     "this connection has too many open requests; before a login it may have few";
@@ -94,15 +103,19 @@ where
             let mut answering = pin!(answering);
             let answer = match timeout(ANSWER_WITHIN, answering.as_mut()).await {
                 Ok(answer) => answer?,
-                Err(_) if permit.is_known() => answering.await?,
+                Err(_) if client.is_known() => answering.await?,
                 Err(_) => {
                     let why = "the request was not complete in time";
                     let status = Status::deadline_exceeded(why);
                     return Ok(refusal(is_call, status, StatusCode::REQUEST_TIMEOUT));
                 }
             };
-            let open = (!permit.is_known()).then_some(open);
-            Ok(answer.map(|body| Answer { body, open }))
+            let open = (!client.is_known()).then_some(open);
+            Ok(answer.map(|body| Answer {
+                body,
+                open,
+                _client: Some(client),
+            }))
         }
     })
 }
@@ -119,19 +132,23 @@ fn refusal(is_call: bool, status: Status, code: StatusCode) -> Response<Answer> 
     if !is_call {
         *answer.status_mut() = code;
     }
-    answer.map(|body| Answer { body, open: None })
+    answer.map(|body| Answer {
+        body,
+        open: None,
+        _client: None,
+    })
 }
 
 impl Open {
     /// `None` if the connection has too many open requests.
-    fn begin(permit: &Arc<ConnectionPermit>) -> Option<Self> {
-        let max = if permit.is_known() {
+    fn begin(client: &Arc<ClientState>) -> Option<Self> {
+        let max = if client.is_known() {
             UNANSWERED_MAX
         } else {
             STRANGERS_REQUESTS_MAX
         };
-        let before = permit.requests.fetch_add(1, Ordering::Relaxed);
-        let open = Self(Arc::clone(permit));
+        let before = client.requests.fetch_add(1, Ordering::Relaxed);
+        let open = Self(Arc::clone(client));
         (before < max).then_some(open)
     }
 }
@@ -156,11 +173,11 @@ where
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
         if let Some(Ok(frame)) = &frame
-            && !self.permit.is_known()
+            && !self.client.is_known()
         {
             let bytes = frame.data_ref().map_or(0, Bytes::len);
             self.counted += bytes;
-            let before = self.permit.bytes.fetch_add(bytes, Ordering::Relaxed);
+            let before = self.client.bytes.fetch_add(bytes, Ordering::Relaxed);
             if before + bytes > STRANGERS_BYTES_MAX {
                 let why = "a connection may send only a few bytes before its login";
                 return Poll::Ready(Some(Err(Status::resource_exhausted(why).into())));
@@ -180,7 +197,7 @@ where
 
 impl<B> Drop for Content<B> {
     fn drop(&mut self) {
-        self.permit.bytes.fetch_sub(self.counted, Ordering::Relaxed);
+        self.client.bytes.fetch_sub(self.counted, Ordering::Relaxed);
     }
 }
 

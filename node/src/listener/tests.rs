@@ -29,11 +29,7 @@ fn serve(listener: Listener) -> tokio_util::sync::DropGuard {
 }
 
 async fn echo(mut stream: TcpStream, permit: Arc<ConnectionPermit>) {
-    let connection = Connection {
-        permit: Arc::downgrade(&permit),
-        node: None,
-        ..Connection::default()
-    };
+    let connection = Connection::new(&permit);
     while let Ok(byte) = stream.read_u8().await {
         match byte {
             b'a' => connection.has_asked(),
@@ -144,6 +140,7 @@ async fn the_rest_of_a_strangers_request_must_come_soon_and_be_small() {
             .admit([192, 0, 2, 1].into())
             .await
             .unwrap();
+        let permit = Arc::new(permit);
         let part = Ok::<_, std::convert::Infallible>(Bytes::from_static(&[7; 16_384]));
         let last = part.clone();
         let late = stream::once(async move {
@@ -154,7 +151,8 @@ async fn the_rest_of_a_strangers_request_must_come_soon_and_be_small() {
         let request = Request::post(path).body(Body::from_stream(parts)).unwrap();
         let service = requests(routes.clone().into(), Arc::clone(&permit), None);
         let status = service.call(request).await.unwrap().status();
-        assert_eq!(permit.bytes.load(Ordering::Relaxed), 0, "nothing is left");
+        let (_, client) = permit.client(&HeaderMap::new());
+        assert_eq!(client.bytes.load(Ordering::Relaxed), 0, "nothing is left");
         status
     };
     let (soon, late) = (Duration::from_secs(20), Duration::from_secs(40));
@@ -168,4 +166,152 @@ async fn the_rest_of_a_strangers_request_must_come_soon_and_be_small() {
         StatusCode::PAYLOAD_TOO_LARGE
     );
     assert_eq!(answer("/known", 100, late).await, StatusCode::OK);
+}
+
+fn proxies(trusted: &str, forwarding: Forwarding) -> Proxies {
+    Proxies::new(&[trusted.parse().unwrap()], forwarding)
+}
+
+/// Sends `parts` and then an HTTP request that claims to be from 198.51.100.1. Returns the client
+/// address that the service sees, or `None` if the connection is closed.
+async fn address_seen(proxies: Proxies, parts: &[&[u8]]) -> Option<String> {
+    let address_of = async |axum::Extension(connection): axum::Extension<Connection>| {
+        connection.address.unwrap().to_string()
+    };
+    let routes = axum::Router::new().fallback(address_of);
+    let serve = move |stream, permit| {
+        let service = requests(routes.clone().into(), permit, None);
+        let stream = hyper_util::rt::TokioIo::new(stream);
+        let serving = hyper::server::conn::http1::Builder::new().serve_connection(stream, service);
+        async move { drop(serving.await) }
+    };
+    let (listener, address) = listen(1, LIMIT);
+    let stop = CancellationToken::new();
+    tokio::spawn(
+        listener
+            .behind(proxies)
+            .accept(TaskTracker::new(), stop.clone(), serve),
+    );
+    let _stop = stop.drop_guard();
+
+    let mut stream = connect(address).await;
+    stream.set_nodelay(true).unwrap();
+    let request = b"GET / HTTP/1.0\r\nX-Forwarded-For: 198.51.100.1\r\n\r\n";
+    let (last, first) = parts.split_last().unwrap();
+    for part in first {
+        stream.write_all(part).await.ok()?;
+        tokio::task::yield_now().await;
+    }
+    stream.write_all(&[*last, request].concat()).await.ok()?;
+    let mut response = String::new();
+    let read = timeout(LIMIT, stream.read_to_string(&mut response)).await;
+    read.expect("a response in time").ok()?;
+    let (head, body) = response.split_once("\r\n\r\n")?;
+    head.contains(" 200 ").then(|| body.to_owned())
+}
+
+const PROXY_V1: &[u8] = b"PROXY TCP4 192.0.2.1 192.0.2.2 4711 443\r\n";
+/// The same addresses, followed by a padding extension.
+const PROXY_V2: &[u8] =
+    b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x10\xc0\0\x02\x01\xc0\0\x02\x02\x12\x67\x01\xbb\x04\0\x01\0";
+
+#[tokio::test]
+async fn a_trusted_proxy_reports_the_client_address() {
+    let tcp = || proxies("127.0.0.0/8", Forwarding::ProxyProtocol);
+    for header in [PROXY_V1, PROXY_V2] {
+        assert_eq!(address_seen(tcp(), &[header]).await.unwrap(), "192.0.2.1");
+        let bytes: Vec<&[u8]> = header.chunks(1).collect();
+        assert_eq!(address_seen(tcp(), &bytes).await.unwrap(), "192.0.2.1");
+    }
+    let health_check = address_seen(tcp(), &[b"PROXY UNKNOWN\r\n"]).await;
+    assert_eq!(health_check.unwrap(), "127.0.0.1");
+    let http = proxies("127.0.0.0/8", Forwarding::XForwardedFor);
+    assert_eq!(address_seen(http, &[b""]).await.unwrap(), "198.51.100.1");
+}
+
+#[tokio::test]
+async fn only_the_configured_header_of_a_trusted_proxy_counts() {
+    let (tcp, http) = (Forwarding::ProxyProtocol, Forwarding::XForwardedFor);
+    for (trusted, forwarding, sent, expected) in [
+        ("10.0.0.0/8", tcp, &[&b""[..]][..], Some("127.0.0.1")),
+        ("10.0.0.0/8", tcp, &[PROXY_V1], None),
+        ("10.0.0.0/8", http, &[b""], Some("127.0.0.1")),
+        ("127.0.0.0/8", Forwarding::Off, &[b""], Some("127.0.0.1")),
+        ("127.0.0.0/8", http, &[PROXY_V1], None),
+        ("127.0.0.0/8", tcp, &[b""], None),
+        ("127.0.0.0/8", tcp, &[PROXY_V2, PROXY_V1], None),
+    ] {
+        let seen = address_seen(proxies(trusted, forwarding), sent).await;
+        assert_eq!(
+            seen.as_deref(),
+            expected,
+            "{trusted} {forwarding:?} {sent:?}"
+        );
+    }
+}
+
+/// Goal: a client that floods a port through a proxy loses its own connections, not older ones of
+/// other clients.
+#[tokio::test]
+async fn a_flood_through_a_proxy_evicts_only_its_own_connections() {
+    let (listener, address) = listen(3, LIMIT);
+    let _serving = serve(listener.behind(proxies("127.0.0.0/8", Forwarding::ProxyProtocol)));
+    let connect_from = async |client: &str| {
+        let mut stream = connect(address).await;
+        let header = format!("PROXY TCP4 {client} 192.0.2.9 4711 443\r\n");
+        stream.write_all(header.as_bytes()).await.unwrap();
+        say(&mut stream, b'a').await;
+        stream
+    };
+    let mut bystander = connect_from("192.0.2.1").await;
+    let first = connect_from("192.0.2.2").await;
+    let _rest = (
+        connect_from("192.0.2.2").await,
+        connect_from("192.0.2.2").await,
+    );
+    say(&mut bystander, b'x').await;
+    is_closed(first).await;
+}
+
+/// Goal: clients on one connection of an HTTP proxy share neither a login nor a quota. Method:
+/// responses that stay open, from a client that logs in and from two that do not.
+#[tokio::test]
+async fn clients_on_one_proxy_connection_are_limited_separately() {
+    use axum::body::Body;
+    use axum::extract::Request;
+    use hyper::service::Service as _;
+
+    let routes = axum::Router::new().fallback(async |request: Request| {
+        if request.uri().path() == "/login" {
+            Connection::of(request.extensions()).has_logged_in();
+        }
+    });
+    let (listener, _) = listen(1, LIMIT);
+    let mut permit = listener
+        .admission
+        .admit([10, 0, 0, 1].into())
+        .await
+        .unwrap();
+    let proxies = proxies("10.0.0.0/8", Forwarding::XForwardedFor);
+    permit.clients = Clients::Forwarded(proxies, Mutex::default());
+    let service = requests(routes.into(), Arc::new(permit), None);
+    let quota = STRANGERS_REQUESTS_MAX as usize;
+    let mut open = Vec::new();
+    for (client, path, expected) in [
+        ("192.0.2.1", "/login", 2 * quota),
+        ("192.0.2.2", "/", quota),
+        ("192.0.2.3", "/", quota),
+    ] {
+        let mut accepted = 0;
+        for _ in 0..2 * quota {
+            let request = Request::get(path).header("x-forwarded-for", client);
+            let response = service
+                .call(request.body(Body::empty()).unwrap())
+                .await
+                .unwrap();
+            accepted += usize::from(response.status().is_success());
+            open.push(response);
+        }
+        assert_eq!(accepted, expected, "{client}");
+    }
 }

@@ -21,13 +21,13 @@ use roost_proto::v1::messaging_server::MessagingServer;
 use super::core::Core;
 use super::descriptors::Descriptors;
 use super::founding::Founding;
-use crate::config::Config;
+use crate::config::{Config, Forwarding};
 use crate::edge::accounts::{ACCOUNT_BYTES_MAX, AccountsService};
 use crate::edge::admin::AdminService;
 use crate::edge::grpc::MessagingService;
 use crate::edge::{frames, http, http2, media, web};
 use crate::gate::Gate;
-use crate::listener::{Bounds, Connection, Listener};
+use crate::listener::{Bounds, Connection, Listener, Proxies, reachable};
 use crate::media::{Bucket, Media};
 use crate::peer::{LinkLimits, server::Server};
 use crate::session::HELLO_TIMEOUT;
@@ -55,9 +55,14 @@ const CLOSE_WITHIN: Duration = Duration::from_secs(2);
 /// The bound ports.
 pub(crate) struct Ports {
     client: Listener,
+    /// A loopback port with the services of `client`, if `client` may require a PROXY protocol
+    /// header. The canary sends none.
+    canary: Option<Listener>,
+    /// The address at which the canary connects.
+    pub(crate) local_client: SocketAddr,
     web: Listener,
     xmpp: Listener,
-    /// Only with a certificate.
+    /// Only with a certificate, or behind a proxy that terminates TLS.
     xmpps: Option<Listener>,
     peer: Listener,
     http: http::Port,
@@ -73,18 +78,27 @@ impl Ports {
         let listen = &config.listen;
         let client = bind("client", listen.client, descriptors.clients)?;
         // Clients of all protocols share the files that there are for clients.
-        let another = |port, address| {
-            client
-                .bind_another(address)
-                .with_context(|| failure(port, address))
+        let (proxy, trusted) = (&config.proxy, config.proxy.trusted_networks()?);
+        let another = |port, address, forwarding| {
+            let listener = client.bind_another(address);
+            let listener = listener.with_context(|| failure(port, address))?;
+            anyhow::Ok(listener.behind(Proxies::new(&trusted, forwarding)))
         };
-        let has_certificate = !config.tls.certificate.as_os_str().is_empty();
-        let xmpps = has_certificate.then(|| another("xmpps", listen.xmpps));
+        let xmpps = config
+            .xmpps()
+            .map(|address| another("xmpps", address, proxy.xmpps));
+        let has_canary_port =
+            config.canary_interval_ms > 0 && proxy.client == Forwarding::ProxyProtocol;
+        let any_loopback_port = SocketAddr::new(listen.admin.ip(), 0);
+        let canary = has_canary_port.then(|| another("client", any_loopback_port, Forwarding::Off));
+        let canary = canary.transpose()?;
         Ok(Self {
-            web: another("web", listen.web)?,
-            xmpp: another("xmpp", listen.xmpp)?,
+            web: another("web", listen.web, proxy.web)?,
+            xmpp: another("xmpp", listen.xmpp, proxy.xmpp)?,
             xmpps: xmpps.transpose()?,
-            client,
+            local_client: reachable(canary.as_ref().unwrap_or(&client).address()?),
+            canary,
+            client: client.behind(Proxies::new(&trusted, proxy.client)),
             peer: bind("peer", listen.peer, descriptors.peers)?,
             http: {
                 let (address, connections_max) = (listen.http, descriptors.probes);
@@ -149,6 +163,14 @@ impl Listeners {
         let routes = client_routes(&clients, health_service);
         let context = Arc::clone(context);
         let tls = certificate.map(|certificate| certificate.server_config(&["h2"]));
+        if let Some(port) = ports.canary {
+            tasks.spawn(http2::serve(
+                port,
+                routes.clone(),
+                tls.clone(),
+                shutdown.clone(),
+            ));
+        }
         tasks.spawn(async move {
             let stopping = context.shutdown.clone();
             http2::serve(ports.client, routes, tls, stopping).await;
@@ -161,8 +183,9 @@ impl Listeners {
             None => Encryption::Offered(Arc::clone(&founding.trust.local).into()),
         };
         tasks.spawn(Arc::clone(&xmpp).serve(ports.xmpp, encryption));
-        if let (Some(port), Some(tls)) = (ports.xmpps, tls(XMPP)) {
-            let encryption = Encryption::Direct(tls.into());
+        if let Some(port) = ports.xmpps {
+            let encryption =
+                tls(XMPP).map_or(Encryption::Terminated, |tls| Encryption::Direct(tls.into()));
             tasks.spawn(Arc::clone(&xmpp).serve(port, encryption));
         }
         let (gate, stopping) = (Arc::clone(&clients), shutdown.clone());

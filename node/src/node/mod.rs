@@ -102,6 +102,7 @@ pub async fn run(config: Config, load: Load) -> anyhow::Result<Ended> {
     context.spawn(reload::run(Arc::clone(context), hangups, load, filter));
     tracing::info!(node = %context.me, name = config.name, "the node starts");
 
+    let local_client = ports.local_client;
     let listeners = Listeners::start(ports, &founding, certificate.as_ref()).await;
     if let Some(certificate) = certificate.clone() {
         let node = Arc::clone(context);
@@ -116,7 +117,7 @@ pub async fn run(config: Config, load: Load) -> anyhow::Result<Ended> {
     if let Some(node) = &node {
         listeners.serve(node, bucket);
         do_external_jobs(node, sms_provider, push_services);
-        if let Some(canary) = Canary::of(context, certificate) {
+        if let Some(canary) = Canary::of(context, local_client, certificate) {
             context.spawn(canary.run());
         }
     }

@@ -33,6 +33,8 @@ pub(crate) enum Encryption {
     Required(TlsAcceptor),
     /// When the client asks for it.
     Offered(TlsAcceptor),
+    /// From the beginning, up to a proxy that terminates TLS. STARTTLS must not be offered.
+    Terminated,
 }
 
 impl XmppServer {
@@ -51,14 +53,17 @@ impl XmppServer {
     /// Serves a port until the node stops.
     pub(crate) async fn serve(self: Arc<Self>, listener: Listener, encryption: Encryption) {
         let (connections, stopped) = (TaskTracker::new(), self.xmpp.gate.context.shutdown.clone());
-        let serve = |stream, permit| {
+        let serve = move |stream, permit| {
             let (own, encryption) = (Arc::clone(&self), encryption.clone());
             async move {
-                let connection = Connection::new(&permit, None);
+                let connection = Connection::new(&permit);
                 match &encryption {
                     Encryption::Direct(tls) => own.encrypted(stream, tls, &connection).await,
                     Encryption::Required(tls) => own.plain(stream, tls, true, &connection).await,
                     Encryption::Offered(tls) => own.plain(stream, tls, false, &connection).await,
+                    Encryption::Terminated => {
+                        Box::pin(own.converse(Tcp::new(stream), &connection, None)).await;
+                    }
                 }
             }
         };
