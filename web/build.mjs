@@ -33,7 +33,7 @@ await build({ entryPoints: { main: 'chat/src/style/main.css' }, outdir: out, bun
 for (const file of ['index.html', 'dusk.svg', 'icon.svg', 'manifest.webmanifest']) cpSync(`chat/${file}`, join(out, file))
 const kept = readdirSync(out)
 const digest = (bytes) => createHash('sha256').update(bytes).digest('base64')
-const files = Object.fromEntries(kept.map((file) => [`/${file.replace('index.html', '')}`, `sha256-${digest(readFileSync(join(out, file)))}`]))
+const files = Object.fromEntries(kept.map((file) => [file.replace('index.html', ''), `sha256-${digest(readFileSync(join(out, file)))}`]))
 await build({
   entryPoints: { worker: 'chat/src/worker.ts' },
   outdir: out,

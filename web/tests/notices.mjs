@@ -6,11 +6,12 @@ import assert from 'node:assert/strict'
 import { annAndBob, play } from './people.mjs'
 
 const [, , url] = process.argv
+const { origin, pathname } = new URL(url)
 
 /** The notifications that a browser shows. */
 const shown = (page) =>
   page.evaluate(async () => {
-    const registration = await navigator.serviceWorker.getRegistration('/push/')
+    const registration = await navigator.serviceWorker.getRegistration('push/')
     return (await registration.getNotifications()).map(({ title, body }) => `${title}: ${body}`)
   })
 
@@ -22,10 +23,15 @@ await play(async () => {
   await bob.ticks('Are you there?', 'Read')
 
   const context = ann.page.browserContext()
-  await context.overridePermissions(url, ['notifications'])
+  await context.overridePermissions(origin, ['notifications'])
   await ann.press('Settings and account')
   await ann.press('Notifications Off')
   await ann.sees('On')
+
+  // A site's proxy passes on only the requests below the chat's path.
+  const requested = await ann.page.evaluate(() => performance.getEntriesByType('resource').map(({ name }) => name))
+  assert.deepEqual(requested.filter((name) => !new URL(name).pathname.startsWith(pathname)), [])
+  await ann.page.evaluate(() => navigator.serviceWorker.ready.then(() => {}))
 
   // Another page of the same browser, which is not the chat, sees the notifications.
   const witness = await context.newPage()
@@ -42,10 +48,10 @@ await play(async () => {
   await bob.ticks('Then later', 'Safe on the server')
   const registrationId = workers.get(`${url}/push/`)
   assert.ok(registrationId, [...workers.keys()].join())
-  await session.send('ServiceWorker.deliverPushMessage', { origin: url, registrationId, data: '' })
+  await session.send('ServiceWorker.deliverPushMessage', { origin, registrationId, data: '' })
   await bob.ticks('Then later', 'Delivered')
   const isNotified = async () => {
-    const registration = await navigator.serviceWorker.getRegistration('/push/')
+    const registration = await navigator.serviceWorker.getRegistration('push/')
     return (await registration.getNotifications()).length > 0
   }
   await witness.waitForFunction(isNotified, { polling: 100 })

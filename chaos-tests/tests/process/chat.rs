@@ -54,11 +54,21 @@ fn photo() -> PathBuf {
 
 /// Plays a script of `web/tests` with a cluster that serves the chat: the script gets the node's URL, two phone numbers and `last`.
 async fn play(script: &str, files: &Path, last: &Path) -> Result<()> {
+    play_below("", script, files, last).await
+}
+
+/// As [`play`], with `base_path` in each node's public URL.
+async fn play_below(base_path: &str, script: &str, files: &Path, last: &Path) -> Result<()> {
     let modules = javascript_modules().await?;
     let directory = tempfile::tempdir()?;
     let mut texts = Texts::start(directory.path()).await?;
     let web = format!("[web]\nfiles = {files:?}");
     let mut lab = Lab::prepare(Setup::nodes(3), |config| config.texts(&texts).toml(web))?;
+    for k in 1..=3 {
+        let node = lab.cluster.node_mut(k);
+        let url = node.web_url() + base_path;
+        node.overrides_mut().toml = format!("web.url = {url:?}");
+    }
     lab.cluster.start_all()?;
     lab.cluster.wait_ready().await?;
 
@@ -67,7 +77,7 @@ async fn play(script: &str, files: &Path, last: &Path) -> Result<()> {
         .current_dir(project())
         .env("ROOST_MODULES", modules)
         .arg(format!("web/tests/{script}"))
-        .arg(lab.cluster.node(1).web_url())
+        .arg(lab.cluster.node(1).web_url() + base_path)
         .args([ANN, BOB])
         .arg(last)
         .stdin(Stdio::piped())
@@ -146,10 +156,10 @@ async fn the_examples_for_the_web_run() -> Result<()> {
 }
 
 /// Goal: a message that comes while the chat is closed is stored, acknowledged and shown. Method: the browser gets a push message without
-/// content, and another page looks at its notifications.
+/// content, and another page looks at its notifications. The chat is served below a path.
 #[tokio::test]
 async fn a_closed_chat_shows_what_came() -> Result<()> {
-    play("notices.mjs", &built()?, Path::new("")).await
+    play_below("/team/chat", "notices.mjs", &built()?, Path::new("")).await
 }
 
 /// Goal: the site of `docs/examples` runs, and its users chat in `<roost-chat>`. A message waits for a first login, a reload adds no

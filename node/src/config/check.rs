@@ -25,6 +25,7 @@ impl Config {
         self.check_log()?;
         self.check_names()?;
         self.check_addresses()?;
+        self.check_web_url()?;
         self.check_proxy()?;
         self.check_cluster()?;
         require(
@@ -91,6 +92,35 @@ impl Config {
             check_advertised("advertise.client", &self.advertise.client, listen.client)?;
         }
         check_advertised("advertise.peer", &self.advertise.peer, listen.peer)
+    }
+
+    fn check_web_url(&self) -> Result<(), Error> {
+        /// First path segments of the web port's routes. The node could not tell whether a proxy
+        /// has already stripped such a prefix.
+        const ROUTES: [&str; 4] = ["api", "files", "media", "session"];
+        if self.web.url.is_empty() {
+            return Ok(());
+        }
+        let path = self.web.base_path();
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "/-._~".contains(c);
+        let is_valid = Url::parse(&self.web.url).is_ok_and(|url| {
+            let has_only_origin_and_path =
+                self.web_url() == url.origin().ascii_serialization() + path.as_str();
+            ["http", "https"].contains(&url.scheme()) && has_only_origin_and_path
+        });
+        require(
+            is_valid && path.chars().all(is_plain) && !path.contains("//"),
+            "web.url",
+            "must be a URL like https://chat.example.com or https://example.com/chat",
+        )?;
+        require(
+            !path
+                .split('/')
+                .nth(1)
+                .is_some_and(|first| ROUTES.contains(&first)),
+            "web.url",
+            "has a path that starts with /api, /files, /media or /session, which Roost uses itself",
+        )
     }
 
     fn check_proxy(&self) -> Result<(), Error> {

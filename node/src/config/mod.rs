@@ -17,6 +17,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use ipnet::IpNet;
+use reqwest::Url;
 use toml::{Table, Value};
 
 pub use check::is_loopback;
@@ -180,8 +181,8 @@ impl Config {
     /// Where people reach the port for browsers, without a slash at the end.
     #[must_use]
     pub fn web_url(&self) -> String {
-        if !self.web.url.is_empty() {
-            return self.web.url.trim_end_matches('/').to_owned();
+        if let Ok(url) = Url::parse(&self.web.url) {
+            return url.as_str().trim_end_matches('/').to_owned();
         }
         let scheme = if self.tls.certificate.as_os_str().is_empty() {
             "http"
@@ -234,6 +235,15 @@ impl Config {
     pub fn xmpps(&self) -> Option<SocketAddr> {
         let has_certificate = !self.tls.certificate.as_os_str().is_empty();
         (has_certificate || self.proxy.xmpps != Forwarding::Off).then_some(self.listen.xmpps)
+    }
+}
+
+impl Web {
+    /// Returns the path of `url` without a trailing slash: `/chat`, or empty at the root.
+    #[must_use]
+    pub fn base_path(&self) -> String {
+        let path = |url: Url| url.path().trim_end_matches('/').to_owned();
+        Url::parse(&self.url).map(path).unwrap_or_default()
     }
 }
 

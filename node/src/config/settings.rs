@@ -212,8 +212,9 @@ section! {
         files: PathBuf = PathBuf::new();
         /// Origins of other sites whose pages may open sessions here, such as `https://www.example.com`.
         origins: Vec<String> = Vec::new();
-        /// Where people reach this port, such as `https://chat.example.com`, for links to files. Empty: the address in `listen.web`, or
-        /// `xmpp.domain` if the node listens on every address.
+        /// Public URL of this port, such as `https://chat.example.com` or
+        /// `https://example.com/chat`. Every URL that the node hands out starts with it. Empty: the
+        /// address in `listen.web`, or `xmpp.domain` if the node listens on every address.
         url: String = String::new();
     }
 }

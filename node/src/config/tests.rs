@@ -347,3 +347,25 @@ fn proxy_settings_that_are_unsafe_or_ineffective_are_refused() {
         assert!(error.contains(expected), "{flags:?}: {error}");
     }
 }
+
+#[test]
+fn the_public_url_is_normalized_or_refused() {
+    let with = |url: &str| load("", &[("ROOST_WEB__URL", url)], &[]);
+    let config = with("https://Example.com:443/team/chat/").expect("valid");
+    assert_eq!(config.web_url(), "https://example.com/team/chat");
+    assert_eq!(config.web.base_path(), "/team/chat");
+    assert_eq!(with("http://[::1]:80").expect("valid").web.base_path(), "");
+    for url in [
+        "chat.example.com",
+        "wss://example.com",
+        "https://ann@example.com",
+        "https://example.com/?chat",
+        "https://example.com/#chat",
+        "https://example.com/ann's",
+        "https://example.com//chat",
+        "https://example.com/api/chat",
+    ] {
+        let error = with(url).expect_err(url).to_string();
+        assert!(error.contains("web.url"), "{error}");
+    }
+}

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::body::{Body, to_bytes};
 use axum::extract::rejection::PathRejection;
-use axum::extract::{FromRequestParts, Path};
+use axum::extract::{FromRequestParts, Path, State};
 use axum::http::header;
 use axum::http::request::Parts;
 use axum::response::IntoResponse;
@@ -101,8 +101,10 @@ struct GroupChange {
     remove: Vec<String>,
 }
 
-async fn description() -> impl IntoResponse {
-    ([(header::CONTENT_TYPE, "application/json")], DESCRIPTION)
+async fn description(State(gate): State<Arc<Gate>>) -> impl IntoResponse {
+    let server = format!(r#""url": "{}/api/v1""#, gate.context.config.web.base_path());
+    let description = DESCRIPTION.replacen(r#""url": "/api/v1""#, &server, 1);
+    ([(header::CONTENT_TYPE, "application/json")], description)
 }
 
 async fn send(caller: Caller, body: Body) -> Answer {

@@ -49,12 +49,17 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// What the requests need.
 type Files = State<Arc<Gate>>;
 
-/// `/media`, for the ports of all clients.
-pub(crate) fn routes(gate: Arc<Gate>) -> axum::Router {
+/// The path below which clients reach this port. Empty at the root.
+#[derive(Clone)]
+struct BasePath(Arc<str>);
+
+/// `/media`, for the ports of all clients. The locations of uploads start with `base_path`.
+pub(crate) fn routes(gate: Arc<Gate>, base_path: &str) -> axum::Router {
+    let create = post(create).layer(Extension(BasePath(base_path.into())));
     let file = get(download).head(look).patch(append).delete(forget);
     let file = file.post(do_as_header_says);
     axum::Router::new()
-        .route("/media", post(create).options(describe))
+        .route("/media", create.options(describe))
         .route("/media/{owner}/{id}", file)
         .route("/media/{owner}/{id}/release", post(release))
         .route(
@@ -174,6 +179,7 @@ async fn describe(State(gate): Files) -> impl IntoResponse {
 /// hexadecimal digits).
 async fn create(
     State(gate): Files,
+    Extension(BasePath(base_path)): Extension<BasePath>,
     Extension(connection): Extension<Connection>,
     headers: HeaderMap,
 ) -> Result<impl IntoResponse, Refused> {
@@ -191,7 +197,7 @@ async fn create(
         digest: digest.into(),
     };
     let id = media.begin(&by, new).await?;
-    let place = format!("/media/{}/{id}", by.user);
+    let place = format!("{base_path}/media/{}/{id}", by.user);
     let headers = [(header::LOCATION, place), (RESUMABLE, VERSION.to_owned())];
     Ok((StatusCode::CREATED, headers))
 }

@@ -8,6 +8,7 @@ pub mod grpc;
 pub mod http;
 pub(crate) mod http2;
 pub(crate) mod media;
+mod public_url;
 mod requests;
 pub(crate) mod web;
 

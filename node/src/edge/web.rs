@@ -3,6 +3,7 @@
 //! A page keeps its device's key in the browser. So its policy lets it connect to the nodes of this cluster only, and only pages
 //! of these nodes and of `web.origins` can use the answers of this port.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
 use axum::extract::ws::WebSocketUpgrade;
@@ -30,7 +31,7 @@ use tower_http::services::ServeDir;
 
 use super::accounts::{ACCOUNT_BYTES_MAX, AccountsService};
 use super::requests::Refused;
-use super::{api, frames, media, requests};
+use super::{api, frames, media, public_url, requests};
 use crate::gate::Gate;
 use crate::listener::{self, Connection, ConnectionPermit, Listener, STRANGERS_BYTES_MAX};
 use crate::push;
@@ -51,7 +52,6 @@ const WEBSOCKET: &str = "/xmpp-websocket";
 struct Web {
     gate: Arc<Gate>,
     xmpp: Arc<XmppServer>,
-    is_encrypted: bool,
     push_key: Arc<str>,
 }
 
@@ -101,13 +101,11 @@ pub(crate) async fn serve(
     tls: Option<Arc<ServerConfig>>,
     stopping: CancellationToken,
 ) {
-    let is_encrypted = tls.is_some();
     // A file that cannot be read has kept the node from starting.
     let push_key = push::browser_key(&gate.context.config.push).unwrap_or_default();
     let routes = routes(Web {
         gate,
         xmpp,
-        is_encrypted,
         push_key: push_key.into(),
     });
     let tls = tls.map(TlsAcceptor::from);
@@ -156,6 +154,7 @@ where
 
 fn routes(web: Web) -> Router {
     let gate = Arc::clone(&web.gate);
+    let base_path = gate.context.config.web.base_path();
     let service = AccountsService::new(Arc::clone(&gate));
     let service = AccountsServer::new(service).max_decoding_message_size(ACCOUNT_BYTES_MAX);
     // What the chat calls, also from pages of other nodes.
@@ -166,7 +165,7 @@ fn routes(web: Web) -> Router {
             "/roost.accounts.v1.Accounts/{call}",
             GrpcWebLayer::new().layer(service),
         )
-        .merge(media::routes(Arc::clone(&gate)))
+        .merge(media::routes(Arc::clone(&gate), &base_path))
         .layer(sharing(Arc::clone(&gate)));
     let routes = Router::new()
         .route(SESSION, get(session))
@@ -180,7 +179,7 @@ fn routes(web: Web) -> Router {
         }
         None => routes.route("/", get(no_chat)),
     };
-    routes
+    let routes = routes
         // Only a request with a route counts as valid.
         .route_layer(middleware::map_request(async |request: Request| {
             Connection::of(request.extensions()).has_asked();
@@ -191,7 +190,8 @@ fn routes(web: Web) -> Router {
         .merge(api::routes(Arc::clone(&gate)))
         .layer(middleware::map_response(move |response: Response| {
             std::future::ready(with_policy(&gate, response))
-        }))
+        }));
+    public_url::mount(routes, base_path)
 }
 
 /// Lets pages of other nodes, and of `web.origins`, use the answers.
@@ -200,7 +200,7 @@ fn sharing(gate: Arc<Gate>) -> CorsLayer {
         let origin = origin.to_str().unwrap_or_default();
         let config = &gate.context.config.web;
         config.origins.iter().any(|known| known == origin)
-            || pages(&gate).iter().any(|known| known == origin)
+            || origins(&gate).iter().any(|known| known == origin)
     };
     CorsLayer::new()
         .allow_origin(AllowOrigin::predicate(is_known))
@@ -218,10 +218,19 @@ fn pages(gate: &Gate) -> Vec<String> {
     pages.filter(|page| !page.is_empty()).collect()
 }
 
+/// The distinct origins of [`pages`]. CORS and the content security policy need them without paths.
+fn origins(gate: &Gate) -> BTreeSet<String> {
+    let pages = pages(gate);
+    pages
+        .iter()
+        .filter_map(|page| public_url::origin(page))
+        .collect()
+}
+
 fn with_policy(gate: &Gate, mut response: Response) -> Response {
     // A page whose node dies goes on at another one.
     let mut policy = CONTENT_POLICY.to_owned();
-    for page in pages(gate) {
+    for page in origins(gate) {
         // The address with `ws` or `wss` is that of sessions.
         let sessions = page.replacen("http", "ws", 1);
         policy.push_str(&format!(" {page} {sessions}"));
@@ -309,22 +318,13 @@ async fn websocket(
         })
 }
 
-/// Where browsers find the WebSocket (XEP-0156).
-fn websocket_address(web: &Web, headers: &HeaderMap) -> String {
-    let scheme = if web.is_encrypted { "wss" } else { "ws" };
-    let host = headers.get(header::HOST);
-    let host = host.and_then(|host| host.to_str().ok()).unwrap_or_default();
-    let is_host = |c: char| c.is_ascii_alphanumeric() || "-.:[]".contains(c);
-    let host: String = host.chars().filter(|c| is_host(*c)).collect();
-    format!("{scheme}://{host}{WEBSOCKET}")
-}
-
+/// The relation of the link to the WebSocket (XEP-0156).
 const RELATION: &str = "urn:xmpp:alt-connections:websocket";
 /// Clients on pages of other hosts may ask, too.
 const FOR_ALL: (HeaderName, &str) = (header::ACCESS_CONTROL_ALLOW_ORIGIN, "*");
 
 async fn host_meta(State(web): State<Web>, headers: HeaderMap) -> impl IntoResponse {
-    let address = websocket_address(&web, &headers);
+    let address = public_url::websocket(&web.gate.context.config, &headers, WEBSOCKET);
     let text = format!(
         "<?xml version='1.0' encoding='utf-8'?>\n<XRD xmlns='http://docs.oasis-open.org/ns/xri/xrd-1.0'>\
          <Link rel='{RELATION}' href='{address}'/></XRD>\n"
@@ -336,7 +336,7 @@ async fn host_meta(State(web): State<Web>, headers: HeaderMap) -> impl IntoRespo
 }
 
 async fn host_meta_json(State(web): State<Web>, headers: HeaderMap) -> impl IntoResponse {
-    let address = websocket_address(&web, &headers);
+    let address = public_url::websocket(&web.gate.context.config, &headers, WEBSOCKET);
     (
         [FOR_ALL],
         Json(json!({"links": [{"rel": RELATION, "href": address}]})),

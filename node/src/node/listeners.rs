@@ -227,7 +227,7 @@ fn client_routes(clients: &Arc<Gate>, health: HealthServer<impl Health>) -> Rout
         MessagingServer::<MessagingService>::NAME,
         AccountsServer::<AccountsService>::NAME,
     ];
-    let files = media::routes(Arc::clone(clients));
+    let files = media::routes(Arc::clone(clients), "");
     let routes = Routes::from(files).add_service(messaging);
     with_standard_services(routes.add_service(accounts), &names, health)
 }

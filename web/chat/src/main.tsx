@@ -1,6 +1,7 @@
 import { createRoot } from 'react-dom/client'
 import { open } from 'roost-client'
 import { App } from './app'
+import { homeUrl, storageName } from './home'
 import { showWhileHidden } from './notices'
 import { Device } from './roost'
 import { keepFiles } from './update'
@@ -12,7 +13,7 @@ if (!root) throw new Error('index.html has no #root')
 nameLanguage()
 // The browser may delete the data of pages that do not ask for it.
 void navigator.storage?.persist?.()
-const roost = await open().catch((error: unknown) => {
+const roost = await open({ name: storageName('roost'), home: homeUrl() }).catch((error: unknown) => {
   createRoot(root).render(<p className="hint">{isSecureContext ? words.noStore : words.noHttps}</p>)
   throw error
 })

@@ -1,6 +1,7 @@
 /** Notifications: from a hidden page, and from the service worker in push.ts while no page is open. */
 
 import { type ChatEntry, PushService, type Roost, textOf } from 'roost-client'
+import { homeUrl, storageName } from './home'
 import { nameOf } from './names'
 import { words } from './words'
 
@@ -10,9 +11,9 @@ export interface NoticeData {
 }
 
 /** The worker's scope has no pages, so that it has no part in loading the app. */
-const SCOPE = '/push/'
+const SCOPE = 'push/'
 /** Where the device and the address are that the server knows, so that it is told only of new ones. */
-const KNOWN = 'roost-push'
+const knownKey = (): string => storageName('roost-push')
 
 /** Shows the last message of a chat. A newer one takes its place. */
 export async function notify(registration: ServiceWorkerRegistration, chat: ChatEntry): Promise<void> {
@@ -21,13 +22,13 @@ export async function notify(registration: ServiceWorkerRegistration, chat: Chat
   const { content } = lastMessage
   const body = textOf(content) || (content.is === 'file' ? words.photo : '')
   const data: NoticeData = { chat: id }
-  if (body) await registration.showNotification(nameOf(id, person), { body, tag: id, data, icon: '/icon.svg' })
+  if (body) await registration.showNotification(nameOf(id, person), { body, tag: id, data, icon: 'icon.svg' })
 }
 
 const registered = async (): Promise<ServiceWorkerRegistration | undefined> => {
   if (IS_ELEMENT) return undefined
   const registration = await navigator.serviceWorker?.getRegistration(SCOPE)
-  return registration?.scope.endsWith(SCOPE) ? registration : undefined
+  return registration?.scope === `${homeUrl()}${SCOPE}` ? registration : undefined
 }
 
 export async function areOn(): Promise<boolean> {
@@ -35,12 +36,12 @@ export async function areOn(): Promise<boolean> {
 }
 
 /** Whether the nodes can wake this browser. Otherwise, notifications come while a page is open. */
-export const comeAlways = (): boolean => localStorage.getItem(KNOWN) !== null
+export const comeAlways = (): boolean => localStorage.getItem(knownKey()) !== null
 
 /** Asks the person, and then the browser's push service. Returns false if the person does not want it. */
 export async function turnOn(roost: Roost): Promise<boolean> {
   if ((await Notification.requestPermission()) !== 'granted') return false
-  await navigator.serviceWorker.register('/push.js', { scope: SCOPE })
+  await navigator.serviceWorker.register('push.js', { scope: SCOPE })
   await subscribe(roost)
   return true
 }
@@ -52,7 +53,7 @@ export async function turnOff(roost: Roost): Promise<void> {
 
 /** Removes the notifications that are shown, and the worker with its subscription. */
 export async function forgetNotifications(): Promise<void> {
-  localStorage.removeItem(KNOWN)
+  localStorage.removeItem(knownKey())
   await closeNotifications()
   await (await registered())?.unregister()
 }
@@ -65,13 +66,13 @@ export async function closeNotifications(chat?: string): Promise<void> {
 /** Lets the nodes wake this browser, if they can. */
 async function subscribe(roost: Roost): Promise<void> {
   const registration = await registered()
-  const { push_key: applicationServerKey } = (await (await fetch('/chat.json')).json()) as { push_key?: string }
+  const { push_key: applicationServerKey } = (await (await fetch('chat.json')).json()) as { push_key?: string }
   if (!registration || !applicationServerKey) return
   const subscription = await registration.pushManager.subscribe({ userVisibleOnly: true, applicationServerKey })
   const known = `${roost.account?.user}/${roost.account?.device} ${subscription.endpoint}`
-  if (localStorage.getItem(KNOWN) === known) return
+  if (localStorage.getItem(knownKey()) === known) return
   await roost.accounts.setPushTarget({ service: PushService.WEB, token: subscription.endpoint })
-  localStorage.setItem(KNOWN, known)
+  localStorage.setItem(knownKey(), known)
 }
 
 /** Shows new messages while this page is hidden. */

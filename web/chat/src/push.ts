@@ -4,6 +4,7 @@
  */
 
 import { open, type Roost } from 'roost-client'
+import { homeUrl, storageName } from './home'
 import { type NoticeData, notify } from './notices'
 import { chatAddress } from './place'
 import { words } from './words'
@@ -21,7 +22,7 @@ interface Clicked extends Pushed {
 interface Worker {
   registration: ServiceWorkerRegistration
   clients: {
-    matchAll: (options: object) => Promise<{ focus: () => Promise<unknown>; postMessage: (data: unknown) => void }[]>
+    matchAll: (options: object) => Promise<{ url: string; focus: () => Promise<unknown>; postMessage: (data: unknown) => void }[]>
     openWindow: (address: string) => Promise<unknown>
   }
   addEventListener(type: 'push', listener: (event: Pushed) => void): void
@@ -33,13 +34,13 @@ const worker = globalThis as unknown as Worker
 worker.addEventListener('push', (event) => event.waitUntil(take()))
 
 async function take(): Promise<void> {
-  const roost = await open()
+  const roost = await open({ name: storageName('roost'), home: homeUrl() })
   try {
     await arrived(roost)
     const fresh = (await roost.chats()).filter(({ unread, isMuted }) => unread > 0 && !isMuted)
     await Promise.all(fresh.map((chat) => notify(worker.registration, chat)))
     // The browser shows a notice of its own if there is none.
-    if (fresh.length === 0) await worker.registration.showNotification('Roost', { body: words.newMessages, tag: 'new', icon: '/icon.svg' })
+    if (fresh.length === 0) await worker.registration.showNotification('Roost', { body: words.newMessages, tag: 'new', icon: 'icon.svg' })
   } finally {
     roost.close()
   }
@@ -70,8 +71,9 @@ worker.addEventListener('notificationclick', (event) => {
   const chat = (notification.data as NoticeData | null)?.chat
   const address = chat ? chatAddress(chat) : '#'
   const show = async (): Promise<void> => {
-    const [page] = await worker.clients.matchAll({ type: 'window', includeUncontrolled: true })
-    if (!page) return void (await worker.clients.openWindow(`/${address}`))
+    const pages = await worker.clients.matchAll({ type: 'window', includeUncontrolled: true })
+    const page = pages.find(({ url }) => url.startsWith(homeUrl()))
+    if (!page) return void (await worker.clients.openWindow(`${homeUrl()}${address}`))
     page.postMessage({ go: address })
     await page.focus()
   }

@@ -5,7 +5,9 @@
  * or the person asks for it.
  */
 
-/** `files` has the digest of each path. */
+import { homeUrl, storageName } from './home'
+
+/** `files` has the digest of each path, relative to the chat's base URL. */
 declare const BUILD: { id: string; files: Record<string, string> }
 
 interface Worker {
@@ -16,26 +18,26 @@ interface Worker {
 }
 
 const worker = globalThis as unknown as Worker
-const name = `roost-${BUILD.id}`
+const prefix = `${storageName('roost')}-`
+const name = `${prefix}${BUILD.id}`
+const files = new Map(Object.entries(BUILD.files).map(([path, digest]) => [homeUrl() + path, digest]))
 
 worker.addEventListener('install', (event) => {
   // During an upgrade, nodes serve two builds. A file of the other one fails the installation, and the browser tries again later.
-  const requests = Object.entries(BUILD.files).map(([path, integrity]) => new Request(path, { integrity, cache: 'no-cache' }))
+  const requests = [...files].map(([url, integrity]) => new Request(url, { integrity, cache: 'no-cache' }))
   event.waitUntil(caches.open(name).then((cache) => cache.addAll(requests)))
 })
 
 worker.addEventListener('message', () => void worker.skipWaiting())
 
 worker.addEventListener('activate', (event) => {
-  const old = caches.keys().then((names) => names.filter((other) => other.startsWith('roost-') && other !== name))
+  const old = caches.keys().then((names) => names.filter((other) => other.startsWith(prefix) && other !== name))
   event.waitUntil(old.then((names) => Promise.all(names.map((other) => caches.delete(other)))))
 })
 
 worker.addEventListener('fetch', (event) => {
   const { origin, pathname } = new URL(event.request.url)
-  if (event.request.method !== 'GET' || origin !== location.origin || !(pathname in BUILD.files)) return
+  if (event.request.method !== 'GET' || !files.has(origin + pathname)) return
   const kept = caches.open(name).then((cache) => cache.match(pathname))
   event.respondWith(kept.then((answer) => answer ?? fetch(event.request)))
 })
-
-export {}

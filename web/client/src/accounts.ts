@@ -51,7 +51,7 @@ function anyNode(nodes: string[]): typeof fetch {
     let failure: unknown
     for (const node of [...nodes.slice(best), ...nodes.slice(0, best)]) {
       try {
-        const answer = await inTime(`${node.replace(/\/$/, '')}${String(path)}`, init)
+        const answer = await inTime(`${node}${String(path)}`, init)
         best = nodes.indexOf(node)
         return answer
       } catch (error) {

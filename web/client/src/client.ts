@@ -95,7 +95,8 @@ export class Roost {
   /** Opens the device of this store, which may have no account yet, and connects it. */
   static async open(options: Options): Promise<Roost> {
     const account = await options.store.read((rows) => value(rows, 'account'))
-    return new Roost(options, account)
+    const nodes = options.nodes.map((node) => node.replace(/\/$/, ''))
+    return new Roost({ ...options, nodes }, account)
   }
 
   get account(): Account | undefined {

@@ -18,7 +18,8 @@ export { faceOf, type Picture, pictureOf } from './picture.js'
 export async function open(options: Partial<Options> & { name?: string; home?: string } = {}): Promise<Roost> {
   const name = options.name ?? 'roost'
   const store = options.store ?? (await openIndexedDb(name))
-  const nodes = options.nodes ?? (await findNodes(store, options.home ?? location.origin))
+  const home = (options.home ?? location.origin).replace(/\/$/, '')
+  const nodes = options.nodes ?? (await findNodes(store, home))
   const isBackground = typeof document === 'undefined'
   const roost = await Roost.open({ owner: (hear) => browserOwner(name, hear), isBackground, ...options, nodes, store })
   addEventListener('online', () => roost.check())

@@ -193,6 +193,16 @@ test('a call goes to the next node when one is frozen, and the next call begins 
   assert.deepEqual(asked, ['one', 'two', 'two'].map((node) => `http://${node}/roost.accounts.v1.Accounts/RequestPin`))
 })
 
+test('a node may have a base path and a trailing slash', async (test, server) => {
+  const asked: string[] = []
+  answerCalls(test, (url) => (asked.push(url), new Uint8Array()))
+  const roost = await server.open(test, await signedUp(), { nodes: ['https://site/chat/'] })
+  const socket = await server.welcome()
+  assert.equal(socket.url, 'wss://site/chat/session')
+  await roost.accounts.listDevices({})
+  assert.ok(asked.includes('https://site/chat/roost.accounts.v1.Accounts/ListDevices'))
+})
+
 const tokenOf = (sub: unknown) => `e30.${Buffer.from(JSON.stringify({ sub })).toString('base64url')}.`
 
 test('the ids of an app are encoded as by the server', async () => {

@@ -3,6 +3,7 @@
 import { type ReactNode, useState } from 'react'
 import { type ChatEntry, isGroup, isPicture, type MessageEntry, textOf } from 'roost-client'
 import { texts } from '../element/texts'
+import { homeUrl } from '../home'
 import { nameOf, shortNameOf } from '../names'
 import { arrows } from '../parts/arrows'
 import { Face, matches, Tick } from '../parts/face'
@@ -209,7 +210,7 @@ function Quiet(): ReactNode {
 export function Invite(): ReactNode {
   const [isCopied, setCopied] = useState(false)
   const invite = async (): Promise<void> => {
-    const text = words.invitation(location.origin)
+    const text = words.invitation(homeUrl().replace(/\/$/, ''))
     if (navigator.share) return navigator.share({ text }).catch(() => {})
     await navigator.clipboard.writeText(text)
     setCopied(true)

@@ -11,7 +11,7 @@ import { language, words } from '../words'
 import { Login, openDevice, userIn } from './login'
 
 /** The node that has served this script. In a bundle of the site, the attribute `nodes` names them. */
-const HOME = new URL(document.currentScript?.getAttribute('src') ?? '/', location.href).origin
+const HOME = new URL('.', new URL(document.currentScript?.getAttribute('src') ?? '/', location.href)).href
 
 class RoostChat extends HTMLElement {
   static readonly observedAttributes = ['token', 'nodes', 'chat']
