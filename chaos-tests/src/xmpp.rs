@@ -147,7 +147,9 @@ impl XmppClient {
     /// # Errors
     /// As [`XmppClient::until`].
     pub async fn element(&mut self) -> Result<String> {
-        self.take(end_of_element).await
+        let element = self.take(end_of_element).await?;
+        // Skips whitespace keepalives.
+        Ok(element.trim_start().to_owned())
     }
 
     async fn take(&mut self, end: impl Fn(&str) -> Option<usize>) -> Result<String> {

@@ -11,9 +11,9 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::http2::{KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT};
+use super::http2::KEEP_ALIVE_TIMEOUT;
 use crate::config;
-use crate::listener::Connection;
+use crate::listener::{Connection, KEEP_ALIVE_INTERVAL};
 use crate::router::refusal;
 use crate::session::{Broken, Sessions};
 

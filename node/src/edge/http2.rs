@@ -11,14 +11,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 
-use crate::listener::Listener;
 use crate::listener::http2::Http2;
+use crate::listener::{KEEP_ALIVE_INTERVAL, Listener};
 
 /// Maximum number of open calls on one connection. A gateway with more sessions opens more connections.
 const STREAMS_MAX: u32 = 4096;
-
-/// Interval between pings on an idle connection. Load balancers and home routers forget a connection that is idle for a minute.
-pub(super) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A connection that answers no ping for this long is closed. A phone that changes between networks needs some of it.
 pub(super) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);

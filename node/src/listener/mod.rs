@@ -49,6 +49,10 @@ pub(crate) use requests::STRANGERS_REQUESTS_MAX;
 pub use requests::requests;
 pub(crate) use socket::{listen, reachable};
 
+/// Interval between keepalives on an idle client connection, for every protocol. By default, nginx
+/// and most cloud load balancers close one after 60 s, and Debian's HAProxy after 50 s.
+pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
+
 /// Interval between checks for anonymous connections that have been silent for too long.
 const TICK: Duration = Duration::from_secs(1);
 

@@ -1,4 +1,7 @@
 //! How a connection carries XMPP: as one document over TCP (RFC 6120, section 4), or in frames over WebSocket (RFC 7395).
+//!
+//! Both send keepalives, so that proxies do not close an idle connection: a space over TCP
+//! (RFC 6120, section 4.6.1), and a ping frame over WebSocket (RFC 7395, section 3.8).
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -8,13 +11,14 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::extract::ws::{Message, Utf8Bytes, WebSocket};
-use bytes::{Buf as _, BytesMut};
+use bytes::{Buf as _, Bytes, BytesMut};
 use futures::{Sink as _, Stream as _};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::ns;
 use super::xml::{self, Element, Item, Reader};
+use crate::listener::KEEP_ALIVE_INTERVAL;
 
 /// Bytes of an element before the login: names, a password.
 pub(super) const STRANGER_BYTES_MAX: usize = 8 * 1024;
@@ -84,6 +88,7 @@ pub(super) struct Tcp<S> {
     has_begun: bool,
     /// Whether bytes were written since the last flush.
     is_flushed: bool,
+    keep_alive_at: Instant,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Tcp<S> {
@@ -95,6 +100,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Tcp<S> {
             output: BytesMut::new(),
             has_begun: false,
             is_flushed: true,
+            keep_alive_at: Instant::now() + KEEP_ALIVE_INTERVAL,
         }
     }
 
@@ -144,7 +150,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Wire for Tcp<S> {
                 }
                 self.input = BytesMut::new();
             }
-            poll_fn(|cx| {
+            let keep_alive_at = self.keep_alive_at;
+            let reading = poll_fn(|cx| {
                 if let Poll::Ready(Err(error)) = self.poll_flush(cx) {
                     return Poll::Ready(Err(error));
                 }
@@ -153,8 +160,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Wire for Tcp<S> {
                     true => Poll::Ready(Ok(())),
                     false => Poll::Pending,
                 }
-            })
-            .await?;
+            });
+            match timeout_at(keep_alive_at, reading).await {
+                Ok(read) => read?,
+                Err(_) => {
+                    self.keep_alive_at = Instant::now() + KEEP_ALIVE_INTERVAL;
+                    if self.has_begun && self.output.is_empty() {
+                        self.output.extend_from_slice(b" ");
+                    }
+                }
+            }
         }
     }
 
@@ -203,6 +218,8 @@ pub(super) struct Web {
     output_bytes: usize,
     has_begun: bool,
     is_flushed: bool,
+    keep_alive_at: Instant,
+    is_ping_due: bool,
 }
 
 impl Web {
@@ -214,6 +231,8 @@ impl Web {
             output_bytes: 0,
             has_begun: false,
             is_flushed: true,
+            keep_alive_at: Instant::now() + KEEP_ALIVE_INTERVAL,
+            is_ping_due: false,
         }
     }
 
@@ -225,6 +244,13 @@ impl Web {
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut socket = Pin::new(&mut self.socket);
+        if self.is_ping_due {
+            ready!(socket.as_mut().poll_ready(cx)).map_err(io::Error::other)?;
+            let sent = socket.as_mut().start_send(Message::Ping(Bytes::new()));
+            sent.map_err(io::Error::other)?;
+            self.is_ping_due = false;
+            self.is_flushed = false;
+        }
         while !self.output.is_empty() {
             ready!(socket.as_mut().poll_ready(cx)).map_err(io::Error::other)?;
             if let Some(text) = self.output.pop_front() {
@@ -256,6 +282,7 @@ impl Web {
 impl Wire for Web {
     async fn next(&mut self, reads: bool) -> Result<Item, Broken> {
         loop {
+            let keep_alive_at = self.keep_alive_at;
             let message = poll_fn(|cx| {
                 if let Poll::Ready(Err(error)) = self.poll_flush(cx) {
                     return Poll::Ready(Err(error));
@@ -267,7 +294,12 @@ impl Wire for Web {
                     Poll::Pending
                 }
             });
-            match message.await? {
+            let Ok(message) = timeout_at(keep_alive_at, message).await else {
+                self.keep_alive_at = Instant::now() + KEEP_ALIVE_INTERVAL;
+                self.is_ping_due = true;
+                continue;
+            };
+            match message? {
                 Some(Message::Text(text)) => return Ok(self.read(&text)?),
                 Some(Message::Binary(_)) => return Err(xml::Error::Malformed.into()),
                 // The library answers pings.
@@ -304,5 +336,57 @@ impl Wire for Web {
 
     async fn flush(&mut self) -> io::Result<()> {
         timeout(FLUSH_WITHIN, poll_fn(|cx| self.poll_flush(cx))).await?
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use axum::extract::ws::WebSocketUpgrade;
+    use hyper::server::conn::http1::Builder;
+    use hyper_util::rt::TokioIo;
+    use hyper_util::service::TowerToHyperService;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
+
+    use super::*;
+
+    /// The idle timeout in Debian's HAProxy configuration.
+    const PROXY_TIMEOUT: Duration = Duration::from_secs(50);
+
+    /// Skips the first bytes, then expects `keepalive` repeatedly before a proxy times out.
+    async fn expect_keepalives(mut client: DuplexStream, keepalive: &[u8]) {
+        let mut buffer = [0; 1024];
+        assert!(client.read(&mut buffer).await.unwrap() > 0);
+        for _ in 0..3 {
+            let read = timeout(PROXY_TIMEOUT, client.read(&mut buffer)).await;
+            let length = read.expect("a keepalive").unwrap();
+            assert_eq!(&buffer[..length], keepalive);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_idle_tcp_stream_gets_whitespace() {
+        let (client, server) = duplex(1024);
+        let mut wire = Tcp::new(server);
+        wire.begin(Element::new(ns::STREAMS, "stream"));
+        tokio::spawn(async move { drop(wire.next(true).await) });
+        expect_keepalives(client, b" ").await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_idle_websocket_gets_pings() {
+        const PING_FRAME: [u8; 2] = [0x89, 0];
+        let (mut client, server) = duplex(1024);
+        let routes = axum::Router::new().fallback(async |upgrade: WebSocketUpgrade| {
+            upgrade.on_upgrade(async |socket| drop(Web::new(socket).next(true).await))
+        });
+        let service = TowerToHyperService::new(routes);
+        let serving = Builder::new().serve_connection(TokioIo::new(server), service);
+        tokio::spawn(serving.with_upgrades());
+        let request = "GET / HTTP/1.1\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\
+                       Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: a2V5\r\n\r\n";
+        client.write_all(request.as_bytes()).await.unwrap();
+        expect_keepalives(client, &PING_FRAME).await;
     }
 }
