@@ -8,12 +8,13 @@ use reqwest::{Client, ClientBuilder, RequestBuilder, Response, header, redirect}
 use ring::hmac;
 use serde_json::Value;
 
+use super::egress::Egress;
 use crate::tls;
 
 /// Time-out of a connection, TLS handshake included.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time-out of a whole call.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why the settings of a service cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -40,7 +41,8 @@ pub enum Unusable {
     },
     /// TLS cannot be set up.
     #[error(
-        "cannot prepare connections for {setting}; are the system's ca-certificates installed?"
+        "cannot prepare connections for {setting}; are the system's ca-certificates installed, \
+         and are HTTPS_PROXY and HTTP_PROXY valid?"
     )]
     Tls {
         /// The setting that the connections are for.
@@ -50,19 +52,22 @@ pub enum Unusable {
     },
 }
 
-/// An HTTP client that calls only the configured server: no redirects, and no proxy from the environment.
+/// An HTTP client that calls only the configured server, through the [`Egress`] proxy if there is
+/// one. It follows no redirects.
 ///
 /// # Errors
-/// When TLS cannot be set up.
+/// When TLS cannot be set up, or the proxy's URL is invalid.
 pub(crate) fn client(url: &str) -> reqwest::Result<Client> {
+    let builder = Egress::from_env().configure(builder())?;
     if url.starts_with("https:") {
-        builder().build()
+        builder.build()
     } else {
         // Without TLS the system's certificate authorities are not needed, and may be missing.
-        builder().tls_certs_only([]).build()
+        builder.tls_certs_only([]).build()
     }
 }
 
+/// Starts to build a client that connects directly.
 pub(crate) fn builder() -> ClientBuilder {
     tls::install_provider();
     Client::builder()

@@ -4,6 +4,7 @@
 //! stays in its shard's timetable until then. So if the node dies, the next leader's node does the job, possibly for the second time.
 
 pub(crate) mod calls;
+pub(crate) mod egress;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -7,6 +7,7 @@
 mod line;
 mod payload;
 mod reach;
+mod tunnel;
 mod webhook;
 
 pub(crate) use line::Line;

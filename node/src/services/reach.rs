@@ -2,6 +2,8 @@
 //!
 //! A webhook must not reach into the cluster's own network, unless `app.private_hosts` names its host. The addresses of a name are checked
 //! when they are resolved for the connection itself, so a name that changes its address gains nothing. Redirects are not followed.
+//! Behind an HTTP proxy the node still resolves the name itself, and has the proxy connect to a
+//! checked address ([`tunnel`]).
 
 use std::collections::HashMap;
 use std::io;
@@ -10,11 +12,16 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
-use reqwest::{Client, Url};
+use reqwest::{Client, Request, Response, Url};
+use rustls::RootCertStore;
+use tokio::sync::OnceCell;
+use tokio_rustls::TlsConnector;
 
+use super::tunnel;
 use crate::accounts::is_public;
 use crate::config::App;
 use crate::jobs::calls;
+use crate::jobs::egress::Egress;
 
 /// Bytes of the URL of a webhook.
 const URL_BYTES_MAX: usize = 2048;
@@ -30,8 +37,11 @@ pub(crate) enum Reach {
 }
 
 /// The HTTP clients for webhooks. Each is made when it is first needed, because a system may have no certificate authorities.
-#[derive(Default)]
-pub(super) struct Clients(Mutex<HashMap<Reach, Client>>);
+pub(super) struct Clients {
+    clients: Mutex<HashMap<Reach, Client>>,
+    egress: Egress,
+    tunnel_tls: OnceCell<TlsConnector>,
+}
 
 /// Checks the URL of a webhook, as far as that is possible without resolving its host.
 ///
@@ -57,8 +67,37 @@ pub(crate) fn check_url(app: &App, text: &str) -> Result<Reach, &'static str> {
 }
 
 impl Clients {
+    pub(super) fn new(egress: Egress) -> Self {
+        Self {
+            clients: Mutex::default(),
+            egress,
+            tunnel_tls: OnceCell::new(),
+        }
+    }
+
+    /// Sends a request to a URL for which [`check_url`] has returned `reach`.
+    pub(super) async fn send(&self, reach: Reach, request: Request) -> anyhow::Result<Response> {
+        let url = request.url();
+        let proxy = match reach {
+            Reach::Public => self.egress.proxy_for(&url.as_str().parse()?),
+            Reach::Private { .. } => None,
+        };
+        let Some(proxy) = proxy else {
+            let response = self.get(reach)?.execute(request).await;
+            return Ok(response.map_err(reqwest::Error::without_url)?);
+        };
+        let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+        let addresses = resolve_public(host, url.port().unwrap_or(443)).await?;
+        let tls = self.tunnel_tls.get_or_try_init(async || {
+            let mut roots = RootCertStore::empty();
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            tunnel::connector(roots)
+        });
+        tunnel::send(&proxy, &addresses, tls.await?, request).await
+    }
+
     pub(super) fn get(&self, reach: Reach) -> reqwest::Result<Client> {
-        if let Some(client) = self.0.lock().get(&reach) {
+        if let Some(client) = self.clients.lock().get(&reach) {
             return Ok(client.clone());
         }
         let client = match reach {
@@ -66,7 +105,7 @@ impl Clients {
             Reach::Private { is_encrypted: true } => calls::client("https:"),
             Reach::Private { .. } => calls::client("http:"),
         }?;
-        self.0.lock().insert(reach, client.clone());
+        self.clients.lock().insert(reach, client.clone());
         Ok(client)
     }
 }
@@ -77,14 +116,20 @@ struct PublicOnly;
 impl Resolve for PublicOnly {
     fn resolve(&self, name: Name) -> Resolving {
         Box::pin(async move {
-            let found = tokio::net::lookup_host((name.as_str(), 0)).await?;
-            let public: Vec<SocketAddr> = found.filter(|it| is_public(it.ip())).collect();
-            if public.is_empty() {
-                return Err(io::Error::other(PRIVATE).into());
-            }
+            let public = resolve_public(name.as_str(), 0).await?;
             Ok(Box::new(public.into_iter()) as Addrs)
         })
     }
+}
+
+/// Returns the public addresses of `host`. Fails if it has none.
+async fn resolve_public(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+    let found = tokio::net::lookup_host((host, port)).await?;
+    let public: Vec<SocketAddr> = found.filter(|it| is_public(it.ip())).collect();
+    if public.is_empty() {
+        return Err(io::Error::other(PRIVATE));
+    }
+    Ok(public)
 }
 
 #[cfg(test)]
@@ -117,6 +162,27 @@ mod tests {
             "https://[fd00::1]/",
         ] {
             assert_eq!(reach(refused), None, "{refused}");
+        }
+    }
+
+    /// Method: the URL skips [`check_url`], so it stands for a name that resolves to its address.
+    #[tokio::test]
+    async fn the_proxy_is_asked_only_for_public_addresses() {
+        let proxy = tokio::net::TcpListener::bind("127.0.0.1:0")
+            .await
+            .expect("a port");
+        let proxy_url = format!("http://{}", proxy.local_addr().expect("an address"));
+        let variable = |name: &str| (name == "HTTPS_PROXY").then(|| proxy_url.clone());
+        let clients = Clients::new(Egress::from_variables(variable));
+        for (url, is_proxied) in [("https://10.0.0.1/", false), ("https://192.0.2.1/", true)] {
+            let request = Request::new(reqwest::Method::POST, url.parse().expect("a URL"));
+            tokio::select! {
+                _ = proxy.accept() => assert!(is_proxied, "{url}"),
+                result = clients.send(Reach::Public, request) => {
+                    assert!(!is_proxied, "{url}: {result:?}");
+                    assert_eq!(result.expect_err("refused").to_string(), PRIVATE);
+                }
+            }
         }
     }
 

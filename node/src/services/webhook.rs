@@ -15,6 +15,7 @@ use tokio::time::{sleep, timeout};
 use super::line::Line;
 use super::payload::{Batch, Reply};
 use super::reach::{Clients, check_url};
+use crate::jobs::egress::Egress;
 use crate::jobs::{Attempt, Service, calls};
 use crate::metrics;
 use crate::replica::ExternalJob;
@@ -55,7 +56,7 @@ impl Webhooks {
         for result in ["done", "retried"] {
             metrics::WEBHOOK_CALLS.of(result).increment(0);
         }
-        let clients = Clients::default();
+        let clients = Clients::new(Egress::from_env());
         Self {
             sessions,
             clients,
@@ -118,11 +119,16 @@ impl Webhooks {
         let reach = check_url(&context.config.app, &url).map_err(|why| anyhow!(why))?;
         let call = self.clients.get(reach)?.post(url);
         let call = calls::signed(call, &known.webhook_secret, (context.wall)() / 1000, body);
-        let answer = call.send().await.map_err(reqwest::Error::without_url)?;
-        let status = answer.status();
-        ensure!(status.is_success(), "the program has answered {status}");
-        let answer = calls::body(answer, ANSWER_BYTES_MAX).await?;
-        answer.context("the program's answer has more than 1 MiB")
+        let call = call.build().map_err(reqwest::Error::without_url)?;
+        let exchange = async {
+            let answer = self.clients.send(reach, call).await?;
+            let status = answer.status();
+            ensure!(status.is_success(), "the program has answered {status}");
+            let answer = calls::body(answer, ANSWER_BYTES_MAX).await?;
+            answer.context("the program's answer has more than 1 MiB")
+        };
+        let answer = timeout(calls::ANSWER_TIMEOUT, exchange).await;
+        answer.context("the call timed out")?
     }
 }
 
