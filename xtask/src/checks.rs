@@ -19,8 +19,8 @@ use crate::fuzz;
 use crate::help;
 use crate::next;
 use crate::packages::{
-    ensure_browser, ensure_javascript, ensure_openssl, ensure_prometheus, ensure_python,
-    ensure_strace, ensure_xmpp_clients, is_root,
+    ensure_browser, ensure_javascript, ensure_openssl, ensure_prometheus, ensure_proxies,
+    ensure_python, ensure_strace, ensure_xmpp_clients, is_root,
 };
 use crate::rocksdb;
 use crate::web;
@@ -227,6 +227,7 @@ fn process_tests(workspace: &Workspace, mut integration: Vec<String>, full: bool
     ensure_xmpp_clients()?;
     ensure_openssl()?;
     ensure_prometheus()?;
+    ensure_proxies()?;
     if integration.iter().any(|name| name == ROOT_TESTS) {
         ensure_strace()?;
     }

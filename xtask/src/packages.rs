@@ -108,6 +108,27 @@ pub(crate) fn ensure_prometheus() -> Result<()> {
     }
 }
 
+/// Makes sure that nginx and HAProxy are installed for the tests of their configurations in
+/// `deploy/`. They are not started as services.
+///
+/// # Errors
+///
+/// As [`ensure`].
+pub(crate) fn ensure_proxies() -> Result<()> {
+    let packages = [
+        ("nginx", "/usr/sbin/nginx"),
+        (
+            "libnginx-mod-stream",
+            "/usr/lib/nginx/modules/ngx_stream_module.so",
+        ),
+        ("haproxy", "/usr/sbin/haproxy"),
+    ];
+    let missing = packages
+        .into_iter()
+        .filter(|(_, file)| !Path::new(file).exists());
+    install_without_services(&missing.map(|(package, _)| package).collect::<Vec<_>>())
+}
+
 fn ensure_command(command: &str, words: &[&str], package: &str) -> Result<()> {
     match output(Command::new(command).args(words)) {
         Ok(_) => Ok(()),

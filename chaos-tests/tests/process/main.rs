@@ -33,6 +33,7 @@ mod media;
 mod newer;
 mod people;
 mod programs;
+mod proxies;
 mod references;
 mod repeats;
 mod resumption;

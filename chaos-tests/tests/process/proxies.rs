@@ -1,0 +1,364 @@
+//! A node behind real nginx and HAProxy, with the configurations in `deploy/`.
+//!
+//! Clients connect from different loopback addresses. A second PIN for one number is refused only
+//! if it is requested from the same address, which shows the address that the node sees.
+
+use std::fs;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use prost::Message as _;
+use roost_chaos_tests::lab::{Certificate, Lab, Setup, until, within};
+use roost_chaos_tests::phones::Phones;
+use roost_chaos_tests::witness::{Witness, drained};
+use roost_chaos_tests::xmpp::{Account, HEADER, XmppClient};
+use roost_client::{Accounts, Credentials, Options, Trust};
+use roost_proto::accounts::RequestPinRequest;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::{ClientConfig, RootCertStore};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, copy_bidirectional};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::process::{Child, Command};
+use tokio_rustls::TlsConnector;
+
+use crate::examples::project;
+use crate::{ANN, BOB, LIMIT};
+
+const PUBLIC_URL: &str = "https://example.com/chat";
+
+/// The source addresses of three requests for a PIN, and whether each is granted.
+const PIN_REQUESTS: [([u8; 4], bool); 3] = [
+    ([127, 0, 0, 2], true),
+    ([127, 0, 0, 2], false),
+    ([127, 0, 0, 3], true),
+];
+
+/// Goal: `deploy/nginx.conf` carries every protocol that it lists, with the clients' addresses.
+#[tokio::test]
+async fn nginx_terminates_tls_and_reports_client_addresses() -> Result<()> {
+    let site = Site::start("nginx.conf", Setup::nodes(1)).await?;
+    let directory = site.lab.directory().display();
+    // Without these, nginx creates its temporary directories where only root may write.
+    let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
+    let temporary = temporary.map(|kind| format!("{kind}_temp_path {directory}/{kind};"));
+    let config = site.config(&[
+        ("/etc/roost/tls", &directory.to_string()),
+        ("/run", &directory.to_string()),
+        ("/var/log/nginx/error.log", "stderr"),
+        ("\nhttp {", &format!("\nhttp {{ {}", temporary.concat())),
+    ])?;
+    let mut nginx = Command::new("/usr/sbin/nginx");
+    nginx.args([
+        "-e",
+        "stderr",
+        "-g",
+        "daemon off; master_process off;",
+        "-c",
+    ]);
+    let _nginx = site.spawn(nginx.arg(config)).await?;
+    site.check_all_protocols().await?;
+    site.lab.pass().await
+}
+
+/// Goal: the same for `deploy/haproxy.cfg`. The canary still reaches its node, although the client
+/// port requires a PROXY protocol header from loopback.
+#[tokio::test]
+async fn haproxy_forwards_tcp_and_reports_client_addresses() -> Result<()> {
+    let site = Site::start("haproxy.cfg", Setup::nodes(1).tls()).await?;
+    let health_port = format!("port {}", site.lab.cluster.node(1).http_address().port());
+    // Only root may change the user.
+    let config = site.config(&[
+        ("port 7600", &health_port),
+        ("user haproxy", ""),
+        ("group haproxy", ""),
+    ])?;
+    let mut haproxy = Command::new("/usr/sbin/haproxy");
+    let _haproxy = site
+        .spawn(haproxy.args(["-db", "-n", "100", "-f"]).arg(config))
+        .await?;
+    site.check_all_protocols().await?;
+
+    let stream = TcpStream::connect(site.xmpp).await?;
+    let features = exchange(stream, format!("{HEADER}</stream:stream>").as_bytes()).await?;
+    ensure!(features.contains("<starttls"), "{features}");
+    until(LIMIT, "a message of the canary", async || {
+        let arrived = site.lab.metric(1, "roost_canary_delay_seconds_count");
+        Ok(arrived.await?.filter(|count| *count > 0.0))
+    })
+    .await?;
+    site.lab.pass().await
+}
+
+/// A node, and the addresses of the proxy in front of it.
+struct Site {
+    lab: Lab,
+    /// The proxy's configuration as shipped.
+    shipped: String,
+    certificate: PathBuf,
+    web: SocketAddr,
+    grpc: SocketAddr,
+    xmpp: SocketAddr,
+    xmpps: SocketAddr,
+    _phones: Phones,
+}
+
+impl Site {
+    /// Starts a node with the `proxy` settings from the comment in `deploy/{file}`.
+    async fn start(file: &str, setup: Setup) -> Result<Self> {
+        let shipped = fs::read_to_string(project().join("deploy").join(file))?;
+        let mut settings = format!("canary_interval_ms = 500\nweb.url = {PUBLIC_URL:?}\n");
+        for setting in shipped
+            .lines()
+            .filter_map(|line| line.strip_prefix("#   proxy."))
+        {
+            settings += &format!("proxy.{}\n", setting.replace("10.0.0.10", "127.0.0.1"));
+        }
+        let (mut phones, has_certificate) = (Phones::start().await?, setup.tls);
+        let setup = setup.shards(1).toml(settings);
+        let mut lab = Lab::prepare(setup, |config| phones.adapt(config))?;
+        if !has_certificate {
+            Certificate::make(lab.directory(), 90)?;
+        }
+        lab.cluster.start_all()?;
+        lab.cluster.wait_ready().await?;
+        let base_port = roost_local::free_base_port(4)?;
+        let [web, grpc, xmpp, xmpps] =
+            [1, 2, 3, 4].map(|k| (Ipv4Addr::LOCALHOST, base_port + k).into());
+        Ok(Self {
+            certificate: lab.directory().join("tls.crt"),
+            lab,
+            shipped,
+            web,
+            grpc,
+            xmpp,
+            xmpps,
+            _phones: phones,
+        })
+    }
+
+    /// Writes the shipped configuration with this test's addresses, and further `replacements`.
+    fn config(&self, replacements: &[(&str, &str)]) -> Result<PathBuf> {
+        let node = self.lab.cluster.node(1);
+        let node_web = node
+            .web_url()
+            .rsplit('/')
+            .next()
+            .context("a URL")?
+            .parse()?;
+        let mut text = self.shipped.clone();
+        for (public_port, proxy, node_port, node) in [
+            (443, self.web, 7700, node_web),
+            (7400, self.grpc, 7400, node.client_address()),
+            (5222, self.xmpp, 5222, node.xmpp_address()),
+            (5223, self.xmpps, 5223, node.xmpps_address()),
+        ] {
+            for k in 1..=3 {
+                text = text.replace(&format!("10.0.0.{k}:{node_port}"), &node.to_string());
+            }
+            // The second listener gets an IPv4 address too, because this host may have no IPv6.
+            text = text
+                .replace(
+                    &format!("[::]:{public_port}"),
+                    &format!("127.0.0.4:{}", proxy.port()),
+                )
+                .replace(&format!("listen {public_port}"), &format!("listen {proxy}"))
+                .replace(&format!("bind :{public_port}"), &format!("bind {proxy}"));
+        }
+        for (shipped, replacement) in replacements {
+            ensure!(text.contains(shipped), "the configuration has no {shipped}");
+            text = text.replace(shipped, replacement);
+        }
+        let file = self.lab.directory().join("proxy.conf");
+        fs::write(&file, text)?;
+        Ok(file)
+    }
+
+    /// Starts the proxy and waits until it listens.
+    async fn spawn(&self, command: &mut Command) -> Result<Child> {
+        let proxy = command.kill_on_drop(true).spawn();
+        let mut proxy = proxy.context("this test needs nginx and HAProxy; see CONTRIBUTING.md")?;
+        until(LIMIT, "the proxy's ports", async || {
+            ensure!(proxy.try_wait()?.is_none(), "the proxy has exited");
+            let (web, grpc, xmpps) = (self.web, self.grpc, self.xmpps);
+            let connect = TcpStream::connect;
+            Ok(tokio::try_join!(connect(web), connect(grpc), connect(xmpps)).ok())
+        })
+        .await?;
+        Ok(proxy)
+    }
+
+    async fn check_all_protocols(&self) -> Result<()> {
+        let ann = self.lab.add_device(ANN, "phone").await?;
+        let bob = self.lab.add_device(BOB, "phone").await?;
+        self.check_grpc_sessions(&ann, &bob).await?;
+        self.check_public_urls(&ann).await?;
+        self.check_client_addresses().await?;
+        let account = Account::add(&self.accounts(self.grpc)?, &ann).await?;
+        let mut xmpp = XmppClient::log_in_tls(self.xmpps, &self.certificate, &account).await?;
+        xmpp.bind().await
+    }
+
+    async fn check_grpc_sessions(&self, from: &Credentials, to: &Credentials) -> Result<()> {
+        let options = |device: &Credentials| Options {
+            trust: Trust::File(self.certificate.clone()),
+            ..Options::new(vec![format!("https://{}", self.grpc)], device.clone())
+        };
+        let history = &self.lab.history;
+        let sender = Witness::connect(history, options(from))?;
+        let pending = sender.send(BOB, "m-1", "through the proxy", None).await?;
+        let answer = sender.answer(pending, LIMIT).await?;
+        ensure!(answer.is_accepted(), "{answer:?}");
+        let receiver = Witness::listen(history, options(to), None)?;
+        receiver.receive(1, LIMIT).await?;
+        drained(history, to);
+        Ok(())
+    }
+
+    async fn check_public_urls(&self, device: &Credentials) -> Result<()> {
+        let key = STANDARD.encode(&device.key);
+        let login = STANDARD.encode(format!("{}/{}:{key}", device.user, device.device));
+        let upload = format!("Authorization: Basic {login}\r\nUpload-Length: 1\r\n");
+        let origin = "Origin: https://example.com\r\n";
+        for (request, headers, expected) in [
+            (
+                "GET /.well-known/host-meta",
+                "",
+                "'wss://example.com/chat/xmpp-websocket'",
+            ),
+            ("GET /chat/chat.json", "", PUBLIC_URL),
+            (
+                "GET /chat/chat.json",
+                "",
+                "connect-src 'self' https://example.com wss://example.com\r",
+            ),
+            (
+                "GET /chat/chat.json",
+                origin,
+                "access-control-allow-origin: https://example.com\r",
+            ),
+            (
+                "GET /chat/api/v1/openapi.json",
+                "",
+                r#""url": "/chat/api/v1""#,
+            ),
+            (
+                "POST /chat/media",
+                upload.as_str(),
+                "location: /chat/media/",
+            ),
+        ] {
+            let response = self.https([127, 0, 0, 2], request, headers, &[]).await?;
+            ensure!(
+                response.contains(expected),
+                "{request}: no {expected} in {response}"
+            );
+        }
+        Ok(())
+    }
+
+    /// Over HTTP, each request also carries another forged `X-Forwarded-For`.
+    async fn check_client_addresses(&self) -> Result<()> {
+        for (k, (source, is_granted)) in (1..).zip(PIN_REQUESTS) {
+            let accounts = self.accounts(relay(source, self.grpc).await?)?;
+            let result = accounts.request_pin("+4915100000001").await;
+            ensure!(
+                result.is_ok() == is_granted,
+                "gRPC request {k}: {:?}",
+                result.err()
+            );
+
+            let message = RequestPinRequest {
+                phone: "+4915100000002".to_owned(),
+                secret: vec![k; 32].into(),
+                ..RequestPinRequest::default()
+            };
+            let length = u32::try_from(message.encoded_len())?.to_be_bytes();
+            let body = [&[0][..], &length[..], &message.encode_to_vec()[..]].concat();
+            let request = "POST /chat/roost.accounts.v1.Accounts/RequestPin";
+            let headers =
+                format!("Content-Type: application/grpc-web\r\nX-Forwarded-For: 192.0.2.{k}\r\n");
+            let response = self.https(source, request, &headers, &body).await?;
+            let status = if is_granted {
+                "grpc-status:0"
+            } else {
+                "grpc-status:8"
+            };
+            ensure!(
+                response.replace(' ', "").contains(status),
+                "HTTP request {k}: {response}"
+            );
+        }
+        Ok(())
+    }
+
+    fn accounts(&self, server: SocketAddr) -> Result<Accounts> {
+        let accounts = Accounts::new(vec![format!("https://{server}")])?;
+        Ok(accounts.trust(Trust::File(self.certificate.clone())))
+    }
+
+    /// Sends a request from the address `source`, and returns the response in lower case.
+    async fn https(
+        &self,
+        source: [u8; 4],
+        request: &str,
+        headers: &str,
+        body: &[u8],
+    ) -> Result<String> {
+        let mut roots = RootCertStore::empty();
+        roots.add(CertificateDer::from_pem_file(&self.certificate)?)?;
+        let config = ClientConfig::builder_with_provider(roost_client::wire::provider())
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(roots)
+            .with_no_client_auth();
+        let (name, stream) = (
+            ServerName::try_from("localhost")?,
+            connect_from(source, self.web).await?,
+        );
+        let stream = TlsConnector::from(Arc::new(config))
+            .connect(name, stream)
+            .await?;
+        let length = body.len();
+        let head = format!(
+            "{request} HTTP/1.0\r\nHost: localhost\r\nContent-Length: {length}\r\n{headers}\r\n"
+        );
+        Ok(exchange(stream, &[head.as_bytes(), body].concat())
+            .await?
+            .to_lowercase())
+    }
+}
+
+/// Sends `request`, and returns everything that arrives until the connection closes.
+async fn exchange(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    request: &[u8],
+) -> Result<String> {
+    stream.write_all(request).await?;
+    stream.flush().await?;
+    let mut response = Vec::new();
+    // A TLS connection may end without `close_notify`.
+    drop(within(LIMIT, "a response", stream.read_to_end(&mut response)).await?);
+    Ok(String::from_utf8_lossy(&response).into_owned())
+}
+
+async fn connect_from(source: [u8; 4], to: SocketAddr) -> Result<TcpStream> {
+    let socket = TcpSocket::new_v4()?;
+    socket.bind((source, 0).into())?;
+    Ok(socket.connect(to).await?)
+}
+
+/// Returns an address that forwards one connection to `to`, from the address `source`.
+async fn relay(source: [u8; 4], to: SocketAddr) -> Result<SocketAddr> {
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let address = listener.local_addr()?;
+    tokio::spawn(async move {
+        let (mut client, _) = listener.accept().await?;
+        copy_bidirectional(&mut client, &mut connect_from(source, to).await?).await?;
+        anyhow::Ok(())
+    });
+    Ok(address)
+}
