@@ -9,6 +9,7 @@ use roost_proto::v1::{Cursor, Entries, Envelope, Kind, ReadMark, Relation};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
 
 use crate::app_ids;
 use crate::types::UserId;
@@ -47,7 +48,7 @@ impl Batch {
     /// The messages for the program. Notices and copies are none, and neither are texts that were withdrawn while they waited.
     pub(super) fn messages(&self) -> Vec<Value> {
         let messages = self.received().filter(|(_, it)| !it.is_withdrawn);
-        let messages = messages.filter_map(|(seq, it)| message(self.id(seq), it));
+        let messages = messages.filter_map(|(_, it)| message(id(it), it));
         messages.collect()
     }
 
@@ -62,7 +63,7 @@ impl Batch {
         let written = replies.unwrap_or_default();
         let is_reply = |it: &Envelope| UserId::is_service(&it.from) && it.id.starts_with(REPLY);
         let chats = self.received().filter(|(_, it)| !is_reply(it));
-        let chats = chats.map(|(seq, it)| (self.id(seq), (chat(it), 0)));
+        let chats = chats.map(|(_, it)| (id(it), (chat(it), 0)));
         let mut chats: HashMap<String, (&str, usize)> = chats.collect();
         let replies = written.iter().take(REPLIES_MAX).filter_map(|reply| {
             let Written { message, text } = serde_json::from_str(reply.get()).ok()?;
@@ -103,15 +104,28 @@ impl Batch {
         entries.filter(|(_, it)| it.kind() != Kind::Notice && it.to.is_empty())
     }
 
-    /// The place in the queue is the id, because no two messages ever have the same.
-    fn id(&self, seq: u64) -> String {
-        format!("{}-{seq}", self.0.incarnation)
-    }
-
     fn cursor(&self, seq: u64) -> Cursor {
         let incarnation = self.0.incarnation;
         Cursor { incarnation, seq }
     }
+}
+
+/// Returns the id under which a webhook gets a message: 32 hexadecimal digits.
+///
+/// It is a hash of the fields by which the protocol recognizes a message, so it stays the same when
+/// the sender resends the message after a restore. A sender may reuse an id with a later time.
+fn id(envelope: &Envelope) -> String {
+    let Envelope {
+        group,
+        from,
+        device,
+        id,
+        sent_at_ms,
+        ..
+    } = envelope;
+    let hash = Sha256::digest(format!("{group}\n{from}\n{device}\n{sent_at_ms}\n{id}"));
+    let half = hash.first_chunk().expect("SHA-256 has 32 bytes");
+    format!("{:032x}", u128::from_be_bytes(*half))
 }
 
 fn chat(envelope: &Envelope) -> &str {
@@ -186,12 +200,36 @@ mod tests {
         })
     }
 
+    fn id_at(index: usize) -> String {
+        id(batch().0.entries[index]
+            .envelope
+            .as_ref()
+            .expect("a message"))
+    }
+
+    #[test]
+    fn a_message_that_is_resent_after_a_restore_keeps_its_id() {
+        let mut restored = batch();
+        restored
+            .0
+            .entries
+            .iter_mut()
+            .for_each(|entry| entry.seq += 1 << 40);
+        assert_eq!(restored.messages(), batch().messages());
+        restored.0.entries[0]
+            .envelope
+            .as_mut()
+            .expect("a message")
+            .sent_at_ms += 1;
+        assert_ne!(restored.messages()[0]["id"], id_at(0));
+    }
+
     #[test]
     fn a_program_gets_messages_with_the_ids_of_its_app() {
         let message = |id, from, chat| json!({"id": id, "from": from, "chat": chat, "sent_at_ms": 0, "kind": "text", "text": "Hello"});
         let wanted = [
-            message("1-7", "user:Ann", "user:Ann"),
-            message("1-9", "+4915100000001", "group:team"),
+            message(id_at(0), "user:Ann", "user:Ann"),
+            message(id_at(2), "+4915100000001", "group:team"),
         ];
         assert_eq!(batch().messages(), wanted);
         assert_eq!(batch().end().seq, 10);
@@ -199,18 +237,18 @@ mod tests {
 
     #[test]
     fn a_reply_goes_to_the_chat_of_its_message_under_an_id_that_repeats() {
-        let written =
-            ["1-9", "1-8", "1-7", "1-9", "2-7"].map(|id| json!({"message": id, "text": "Hi"}));
+        let written = [id_at(2), id_at(1), id_at(0), id_at(2), "other".into()]
+            .map(|id| json!({"message": id, "text": "Hi"}));
         let (replies, malformed) =
             batch().replies(json!({"replies": written}).to_string().as_bytes());
         let replies: Vec<_> = replies
             .iter()
-            .map(|it| (it.to.as_str(), &it.id[..]))
+            .map(|it| (it.to.as_str(), it.id.clone()))
             .collect();
         let wanted = [
-            ("group.app.team", "reply.1-9.1"),
-            ("user._ann", "reply.1-7.1"),
-            ("group.app.team", "reply.1-9.2"),
+            ("group.app.team", format!("reply.{}.1", id_at(2))),
+            ("user._ann", format!("reply.{}.1", id_at(0))),
+            ("group.app.team", format!("reply.{}.2", id_at(2))),
         ];
         assert_eq!((replies, malformed), (wanted.to_vec(), 2));
         for answer in ["", "OK", "[]", "{}"] {
@@ -220,7 +258,11 @@ mod tests {
 
     #[test]
     fn half_an_emoji_in_one_reply_costs_no_other() {
-        let answer = br#"{"replies": [{"message": "1-7", "text": "\ud83d"}, {"message": "1-9", "text": "Hi"}]}"#;
+        let answer = r#"{"replies": [{"message": "FIRST", "text": "\ud83d"}, {"message": "LAST", "text": "Hi"}]}"#;
+        let answer = answer
+            .replace("FIRST", &id_at(0))
+            .replace("LAST", &id_at(2));
+        let answer = answer.as_bytes();
         let (replies, malformed) = batch().replies(answer);
         assert_eq!((replies.len(), malformed), (1, 1));
         assert_eq!(batch().replies(&answer[..50]), (Vec::new(), 1));
@@ -236,7 +278,8 @@ mod tests {
             let mut batch = batch();
             let envelope = batch.0.entries[2].envelope.as_mut().expect("a message");
             (envelope.from, envelope.id) = (from.into(), id.into());
-            let (replies, _) = batch.replies(br#"{"replies": [{"message": "1-9", "text": "Hi"}]}"#);
+            let answer = json!({"replies": [{"message": super::id(envelope), "text": "Hi"}]});
+            let (replies, _) = batch.replies(answer.to_string().as_bytes());
             assert_eq!(replies.len(), answered, "{from} {id}");
         }
     }
