@@ -468,7 +468,8 @@ impl Bucket {
             status == 200,
             "the bucket does not list its files: {status}"
         );
-        Ok(String::from_utf8_lossy(&listed).matches("<Key>").count())
+        let listed = String::from_utf8_lossy(&listed);
+        Ok(listed.matches("<Key>").count() - listed.matches("/heartbeat</Key>").count())
     }
 
     /// Pauses the server's process, or lets it continue.

@@ -6,6 +6,7 @@
 mod account;
 mod backup;
 mod block;
+mod bucket;
 mod chat;
 mod completions;
 mod contact;
@@ -100,11 +101,13 @@ enum Command {
     Top(top::Args),
     /// Show where an upgrade stands, or finish it; needs the admin token.
     Upgrade(upgrade::Args),
-    /// Write an encrypted copy of the running cluster to a directory or an S3 bucket, which needs the admin token; or list and verify such
-    /// copies.
+    /// Write an encrypted backup of the running cluster to a repository, which needs the admin
+    /// token; or create, list, verify or prune a repository.
     Backup(backup::Args),
     /// Write an empty data directory from a backup, as the first node of a new cluster.
     Restore(backup::RestoreArgs),
+    /// List or delete the files that old clusters have left in the bucket for files.
+    Bucket(bucket::Args),
     /// Change the admin token.
     AdminToken(token::AdminTokenArgs),
     /// Print a new secret: for `cluster.tokens`, which the nodes of a cluster share, or as the key of backups.
@@ -118,7 +121,7 @@ impl Command {
     fn is_administrative(&self) -> bool {
         match self {
             Self::Account(_) | Self::Shard(_) | Self::Status(_) | Self::Top(_) => true,
-            Self::Upgrade(_) | Self::Backup(_) | Self::AdminToken(_) => true,
+            Self::Upgrade(_) | Self::Backup(_) | Self::Bucket(_) | Self::AdminToken(_) => true,
             Self::Node(args) => args.action.is_some(),
             _ => false,
         }
@@ -191,6 +194,7 @@ fn run(cli: Cli) -> Result<Exit, Failure> {
             Command::Upgrade(args) => upgrade::run(args, &server).await,
             Command::Backup(args) => backup::run(args, &server).await,
             Command::Restore(args) => backup::restore(args).await,
+            Command::Bucket(args) => bucket::run(args, &server).await,
             Command::AdminToken(args) => token::change(args, &server).await,
             Command::Token => token::run(),
             Command::Completions(_) => Ok(Exit::Done),

@@ -9,7 +9,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use roost_proto::storage::{ChangeMedia, change_media, command};
 use tokio::time::{Instant, sleep};
 
-use super::bucket::Bucket;
+use super::bucket::{Bucket, HEARTBEAT_EVERY};
 use super::{BlobKey, Media, keeper};
 use crate::blobs::{BLOCK_BYTES, BlobId};
 use crate::metrics;
@@ -25,11 +25,19 @@ pub(super) async fn run(media: Arc<Media>) {
         return;
     };
     let mut swept = Instant::now();
+    let mut heartbeat: Option<Instant> = None;
     loop {
         sleep(keeper::interval(&media)).await;
         let sweeps = swept.elapsed() >= keeper::reclaim(&media) / 2;
         if sweeps {
             swept = Instant::now();
+        }
+        if heartbeat.is_none_or(|at| at.elapsed() >= HEARTBEAT_EVERY) {
+            match bucket.write_heartbeat().await {
+                Ok(()) => heartbeat = Some(Instant::now()),
+                // The round reports a bucket that is down.
+                Err(error) => tracing::debug!(%error, "cannot write the heartbeat to the bucket"),
+            }
         }
         if let Err(error) = round(&media, bucket, sweeps).await {
             metrics::FAILED_MOVES.handle().increment(1);

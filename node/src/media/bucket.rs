@@ -1,11 +1,14 @@
 //! The S3 bucket of a cluster whose files have outgrown its disks. The object of a file is named `CLUSTER/SHARD/ID`, behind the path in
-//! `media.bucket`, because several clusters may use one bucket.
+//! `media.bucket`, because several clusters may use one bucket. A running cluster also rewrites the
+//! empty object `CLUSTER/heartbeat`, so that `roost bucket delete` can refuse to delete its files.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures::TryStreamExt as _;
+use futures::{StreamExt as _, TryStreamExt as _};
 use object_store::buffered::BufWriter;
 use object_store::path::Path;
 use object_store::{Error, ObjectStore, ObjectStoreExt as _, parse_url_opts};
@@ -23,8 +26,37 @@ use crate::types::ShardId;
 const PART_BYTES: usize = 8 << 20;
 /// Parts of one file that are under way.
 const PARTS_MAX: usize = 2;
+/// Concurrent requests while the files of a stopped cluster are deleted.
+const DELETIONS_MAX: usize = 16;
 /// Time limit for one request, unless `AWS_TIMEOUT` has another: a slow line needs as long for a few parts at a time.
 const REQUEST_WITHIN: (&str, &str) = ("timeout", "120 seconds");
+
+/// Time between two heartbeats of a cluster.
+pub(super) const HEARTBEAT_EVERY: Duration = Duration::from_secs(600);
+/// A cluster without a heartbeat for this long counts as stopped.
+const STOPPED_AFTER: Duration = Duration::from_secs(3 * 3_600);
+
+const HEARTBEAT: &str = "heartbeat";
+
+/// The objects of one cluster in a bucket.
+#[derive(Debug, Default)]
+pub struct Usage {
+    /// Number of users' files.
+    pub files: u64,
+    /// Their total size in bytes.
+    pub bytes: u64,
+    /// Time of the last heartbeat by the bucket's clock, in milliseconds since the Unix epoch; 0 if
+    /// there is none.
+    pub heartbeat_ms: u64,
+}
+
+impl Usage {
+    /// Returns whether the cluster has sent a heartbeat in the three hours before `now_ms`.
+    #[must_use]
+    pub fn may_be_running(&self, now_ms: u64) -> bool {
+        Duration::from_millis(now_ms.saturating_sub(self.heartbeat_ms)) < STOPPED_AFTER
+    }
+}
 
 /// Objects that other programs read and write, too.
 #[derive(Debug)]
@@ -72,6 +104,59 @@ impl Bucket {
             prefix: self.prefix.join(cluster_id),
             ..self
         }
+    }
+
+    /// Returns the usage of each cluster in the whole bucket, by cluster id.
+    ///
+    /// # Errors
+    /// The bucket cannot be listed.
+    pub async fn usage(&self) -> Result<BTreeMap<String, Usage>, Error> {
+        let (mut clusters, mut objects) = (
+            BTreeMap::<_, Usage>::new(),
+            self.store.list(Some(&self.prefix)),
+        );
+        while let Some(object) = objects.try_next().await? {
+            let parts = self.relative(&object.location);
+            let Some((cluster, rest)) = parts.split_first() else {
+                continue;
+            };
+            if uuid::Uuid::try_parse(cluster).is_err() || !is_of_cluster(rest) {
+                continue;
+            }
+            let usage = clusters.entry(cluster.clone()).or_default();
+            if rest == [HEARTBEAT] {
+                usage.heartbeat_ms = object.last_modified.timestamp_millis().unsigned_abs();
+            } else {
+                usage.files += 1;
+                usage.bytes += object.size;
+            }
+        }
+        Ok(clusters)
+    }
+
+    /// Deletes everything that a cluster has written to [its part](Self::of_cluster) of the bucket.
+    pub(crate) async fn delete_all(&self) -> Result<(), Error> {
+        let objects = self
+            .store
+            .list(Some(&self.prefix))
+            .map_ok(|object| object.location);
+        let own =
+            objects.try_filter(|path| std::future::ready(is_of_cluster(&self.relative(path))));
+        let deletions = own.map(async |path| self.store.delete(&path?).await);
+        deletions
+            .buffer_unordered(DELETIONS_MAX)
+            .try_collect()
+            .await
+    }
+
+    pub(super) async fn write_heartbeat(&self) -> Result<(), Error> {
+        let path = self.prefix.clone().join(HEARTBEAT);
+        self.store.put(&path, Bytes::new().into()).await.map(drop)
+    }
+
+    fn relative(&self, path: &Path) -> Vec<String> {
+        let parts = path.prefix_match(&self.prefix).into_iter().flatten();
+        parts.map(|part| part.as_ref().to_owned()).collect()
     }
 
     fn path(&self, (shard, id): BlobKey) -> Path {
@@ -122,6 +207,15 @@ impl Bucket {
             std::future::ready(Ok(id))
         });
         ids.try_collect().await
+    }
+}
+
+/// Returns whether a cluster can have written an object with this path below its id.
+fn is_of_cluster(path: &[String]) -> bool {
+    match path {
+        [name] => name == HEARTBEAT,
+        [shard, id] => shard.parse::<u32>().is_ok() && BlobId::parse(id).is_some(),
+        _ => false,
     }
 }
 

@@ -32,7 +32,7 @@ use crate::peer::Lane;
 use crate::router::{Router, refusal};
 use crate::types::{NodeId, ShardId, UserId};
 
-pub use bucket::{Bucket, open_s3};
+pub use bucket::{Bucket, Usage, open_s3};
 pub use links::Purpose;
 pub use transfers::Transfer;
 use transfers::Transfers;
