@@ -41,6 +41,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".roost.v1.Send.about")
         .boxed(".roost.v1.Envelope.about")
         .boxed(".roost.storage.v1.SendItem.about")
+        .boxed(".roost.v1.Send.last_removal")
+        .boxed(".roost.storage.v1.SendItem.last_removal")
         // Only services have one.
         .boxed(".roost.storage.v1.User.webhook")
         .compile_fds(all)?;
@@ -50,6 +52,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .codec_path("crate::codec::SmallBuffers")
         .boxed(".roost.v1.Send.about")
         .boxed(".roost.v1.Envelope.about")
+        .boxed(".roost.v1.Send.last_removal")
         .compile_fds(protox::compile([SESSIONS], ["proto"])?)?;
     Ok(())
 }

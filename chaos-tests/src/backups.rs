@@ -9,19 +9,19 @@ use roost_local::Node;
 use crate::cli::{self, Cli, Output};
 use crate::lab::Lab;
 
-/// A place for backups, with its key.
+/// A repository for backups, with its key.
 #[derive(Clone, Debug)]
 pub struct Backups {
     /// Calls to the lab's cluster.
     pub cli: Cli,
     /// At first a directory of the lab.
-    pub place: String,
+    pub location: String,
     /// The file with the key.
     pub key_file: PathBuf,
 }
 
 impl Backups {
-    /// Draws a key.
+    /// Creates a repository with a new key.
     ///
     /// # Errors
     /// When there is no binary to test, or no room for files.
@@ -33,21 +33,27 @@ impl Backups {
             &key_file,
             cli.run(&["token"]).await?.expect(cli::OK)?.stdout,
         )?;
-        let place = directory.join("backups").display().to_string();
-        Ok(Self {
+        let location = directory.join("backups").display().to_string();
+        let backups = Self {
             cli,
-            place,
+            location,
             key_file,
-        })
+        };
+        backups
+            .run(&["backup", "init"], &[])
+            .await?
+            .expect(cli::OK)?;
+        Ok(backups)
     }
 
-    /// Runs a command that takes a place and a key, such as `backup verify`, with further options.
+    /// Runs a command that takes a repository and a key, such as `backup verify`, with further
+    /// options.
     ///
     /// # Errors
     /// When it does not start or does not end in time.
     pub async fn run(&self, command: &[&str], options: &[&str]) -> Result<Output> {
         let key_file = self.key_file.display().to_string();
-        let words = [command, &[&self.place, "--key-file", &key_file], options].concat();
+        let words = [command, &[&self.location, "--key-file", &key_file], options].concat();
         self.cli.run(&words).await
     }
 

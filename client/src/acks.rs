@@ -6,13 +6,16 @@ use tokio::time::Instant;
 
 use crate::backoff::Backoff;
 use crate::error::{Error, Refusal};
+use crate::inbox::Rewind;
 use crate::message::Cursor;
 
 /// What the caller wants acknowledged.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Wanted {
     pub(crate) cursor: Option<Cursor>,
     pub(crate) receipts: Option<u64>,
+    /// The last rewind. The caller may still acknowledge entries from before it.
+    pub(crate) rewind: Rewind,
 }
 
 pub(crate) type Reply = oneshot::Sender<Result<Cursor, Error>>;
@@ -61,6 +64,15 @@ impl Acks {
             self.handed(committed);
             self.said = Some(committed);
             self.commit(committed);
+        }
+    }
+
+    /// Forgets all positions, because a restore has discarded their history. The welcome follows.
+    pub(crate) fn rewind(&mut self, rewind: &Rewind) {
+        (self.committed, self.refused) = (None, None);
+        self.received = Some(rewind.to);
+        for (cursor, ..) in &mut self.waiting {
+            *cursor = rewind.map(*cursor);
         }
     }
 

@@ -111,7 +111,7 @@ impl Client {
         let dropped = CancellationToken::new();
         let client = Self {
             commands,
-            wanted,
+            wanted: wanted.clone(),
             entries: Arc::new(Mutex::new(entries)),
             signals: Arc::new(Mutex::new(signals)),
             receipts: receipts.downgrade(),
@@ -132,6 +132,7 @@ impl Client {
         let caller = Caller {
             commands: command_receiver,
             wanted: wanted_receiver,
+            wanted_sender: wanted,
             entries: entry_sender,
             signals: signal_sender,
             receipts,
@@ -306,8 +307,12 @@ impl Client {
 
     /// Acknowledges everything up to `cursor`: the caller has stored it, and the server may delete it. Cumulative;
     /// returns at once.
+    ///
+    /// Pass cursors in the order in which they arrived. If the server is restored twice, later
+    /// cursors can be lower than earlier ones.
     pub fn ack(&self, cursor: Cursor) {
         self.wanted.send_if_modified(|wanted| {
+            let cursor = wanted.rewind.map(cursor);
             let newer = Some(cursor) > wanted.cursor;
             if newer {
                 wanted.cursor = Some(cursor);

@@ -167,6 +167,7 @@ impl Conversation {
             urgent: message.urgent,
             about: message.about.clone(),
             status_of: None,
+            last_removal: None,
         })
     }
 

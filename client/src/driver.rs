@@ -54,6 +54,7 @@ pub(crate) struct Caller {
     // A channel has room for 32 items from the beginning. Boxed, they cost an idle client little.
     pub(crate) commands: mpsc::Receiver<Box<Command>>,
     pub(crate) wanted: watch::Receiver<Wanted>,
+    pub(crate) wanted_sender: watch::Sender<Wanted>,
     pub(crate) entries: mpsc::Sender<Box<Incoming>>,
     pub(crate) signals: mpsc::Sender<Box<v1::Signal>>,
     pub(crate) receipts: broadcast::Sender<Receipt>,
@@ -254,6 +255,7 @@ impl Driver {
                 window_bytes: attach.window_bytes,
                 client: self.state.client_epoch(),
                 on_first_frame: true,
+                received_seqs: self.state.inbox.received_seqs(),
             }),
             watch: self.options.watch,
             client: self.options.software.clone(),
@@ -261,6 +263,16 @@ impl Driver {
     }
 
     fn connected(&mut self, welcome: v1::Welcome) {
+        if let Some(to) = welcome.rewind_to {
+            let rewind = self.state.rewind(to.into());
+            self.caller.wanted_sender.send_modify(|wanted| {
+                *wanted = Wanted {
+                    cursor: wanted.cursor.map(|cursor| rewind.map(cursor)),
+                    receipts: None,
+                    rewind,
+                };
+            });
+        }
         self.state.connected(&welcome, Instant::now());
         self.cursor_refused = false;
         tracing::debug!(node = welcome.node, "session");
@@ -414,11 +426,13 @@ impl Driver {
             }
             Command::Read(from, up_to, reply, permit) => {
                 self.state.reads.push(from, up_to, reply, permit);
+                self.state.reads.rewind(&self.caller.wanted.borrow().rewind);
             }
             Command::WaitStatus(answer, status, reply, permit) => {
                 self.state.ticks.wait(answer, status, reply, permit);
             }
             Command::WaitAcked(cursor, reply, permit) => {
+                let cursor = self.caller.wanted.borrow().rewind.map(cursor);
                 self.state.acks.wait(cursor, reply, permit);
             }
             Command::Signal(signal) => self.state.signals.push(signal),

@@ -4,15 +4,51 @@ use std::collections::VecDeque;
 
 use roost_proto::v1;
 
-use crate::message::{Cursor, Delivery, Incoming};
+use crate::message::{Cursor, Delivery, Incoming, LOST_RANGE_MIN};
 
 /// Entries that the server may send beyond the granted window before the client treats it as broken.
 const SLACK_ENTRIES: usize = 64;
+
+/// Maximum number of jumps of its seqs, at recoveries and restores, that a client remembers.
+const JUMPS_MAX: usize = 16;
+
+/// A return to an earlier cursor, because a restore has discarded the entries after it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Rewind {
+    pub(crate) to: Cursor,
+    /// The last seq of each discarded run of entries.
+    discarded: Vec<u64>,
+}
+
+impl Rewind {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.discarded.is_empty()
+    }
+
+    pub(crate) fn has_discarded(&self, cursor: Cursor) -> bool {
+        let is_in_run = |last: &u64| {
+            last.checked_sub(cursor.seq)
+                .is_some_and(|by| by < LOST_RANGE_MIN)
+        };
+        cursor > self.to && self.discarded.iter().any(is_in_run)
+    }
+
+    /// Returns the part of an acknowledgement that is still valid.
+    pub(crate) fn map(&self, cursor: Cursor) -> Cursor {
+        if self.has_discarded(cursor) {
+            self.to
+        } else {
+            cursor
+        }
+    }
+}
 
 #[derive(Debug)]
 pub(crate) struct Inbox {
     /// Everything up to this cursor was received.
     received: Option<Cursor>,
+    /// The last seq before each jump, newest first.
+    before_jumps: VecDeque<u64>,
     /// Received, but not yet passed to the caller.
     waiting: VecDeque<Incoming>,
     waiting_max: usize,
@@ -20,9 +56,10 @@ pub(crate) struct Inbox {
 
 impl Inbox {
     /// `from` is what the caller already has. `window` limits what waits here.
-    pub(crate) fn new(from: Option<Cursor>, window: usize) -> Self {
+    pub(crate) fn new(from: Option<Cursor>, before_jumps: &[u64], window: usize) -> Self {
         Self {
             received: from,
+            before_jumps: before_jumps.iter().copied().take(JUMPS_MAX).collect(),
             waiting: VecDeque::new(),
             waiting_max: window.saturating_add(SLACK_ENTRIES).saturating_mul(2),
         }
@@ -36,6 +73,21 @@ impl Inbox {
     /// The server refused the client's cursor: continue from the server's own.
     pub(crate) fn reset(&mut self) {
         self.received = None;
+    }
+
+    /// Returns the value of `Attach.received_seqs`.
+    pub(crate) fn received_seqs(&self) -> Vec<u64> {
+        let newest = self.received.map(|cursor| cursor.seq).into_iter();
+        newest.chain(self.before_jumps.iter().copied()).collect()
+    }
+
+    /// Continues from `to`. `stored` is the last cursor that the caller has acknowledged.
+    pub(crate) fn rewind(&mut self, to: Cursor, stored: Option<Cursor>) -> Rewind {
+        let discarded = self.received_seqs();
+        // A later restore may bring the discarded entries back.
+        self.note_jump(stored);
+        self.received = Some(to);
+        Rewind { to, discarded }
     }
 
     /// Takes in the entries of a frame.
@@ -126,8 +178,20 @@ impl Inbox {
     }
 
     fn push(&mut self, incoming: Incoming) {
-        self.received = Some(incoming.cursor());
+        let cursor = incoming.cursor();
+        self.note_jump(
+            self.received
+                .filter(|last| cursor.seq.abs_diff(last.seq) >= LOST_RANGE_MIN),
+        );
+        self.received = Some(cursor);
         self.waiting.push_back(incoming);
+    }
+
+    fn note_jump(&mut self, from: Option<Cursor>) {
+        if let Some(from) = from {
+            self.before_jumps.push_front(from.seq);
+            self.before_jumps.truncate(JUMPS_MAX);
+        }
     }
 }
 
@@ -182,7 +246,7 @@ mod tests {
     }
 
     fn inbox(from: Cursor) -> Inbox {
-        Inbox::new(Some(from), 8)
+        Inbox::new(Some(from), &[], 8)
     }
 
     #[test]
@@ -241,6 +305,26 @@ mod tests {
         inbox.take(frame(1, &[201], &[])).expect("dropped");
         inbox.take(frame(2, &[8], &[])).expect("within the window");
         assert_eq!(drain(&mut inbox), "7 8");
+    }
+
+    #[test]
+    fn after_a_rewind_lower_seqs_are_new_and_discarded_cursors_acknowledge_none_of_them() {
+        let (first, second) = (1 << 41, 1 << 38);
+        let mut inbox = inbox(at(1, 2));
+        let take = |inbox: &mut Inbox, seqs: &[u64], leap| {
+            inbox
+                .take(frame(1, seqs, &[(4, leap)]))
+                .expect("within the window");
+        };
+        take(&mut inbox, &[3, first + 1], first);
+        assert_eq!(inbox.received_seqs(), [first + 1, 3]);
+        drain(&mut inbox);
+
+        let rewind = inbox.rewind(at(1, 3), Some(at(1, 2)));
+        take(&mut inbox, &[3, second + 1], second);
+        assert_eq!(drain(&mut inbox), format!("s4-{second} {}", second + 1));
+        let mapped = [2, first, first + 1, second + 1].map(|seq| rewind.map(at(1, seq)).seq);
+        assert_eq!(mapped, [2, 3, 3, second + 1]);
     }
 
     #[test]

@@ -21,6 +21,11 @@ pub struct Options {
     pub credentials: Credentials,
     /// Receive the device's queue. A newer attachment of the same device displaces an older one.
     pub attach: Option<AttachOptions>,
+    /// For a program that stores its cursor: the seq that it had stored before each
+    /// [`Incoming::Skipped`](crate::Incoming::Skipped) of at least
+    /// [`LOST_RANGE_MIN`](crate::LOST_RANGE_MIN) seqs, newest first. If the server is restored
+    /// twice, they keep entries from before the first restore from arriving again. May be empty.
+    pub seqs_before_jumps: Vec<u64>,
     /// Receive receipts as they arrive. Displaces no other session and moves no cursor.
     pub watch: bool,
     /// Name and version of the software, for the operator.
@@ -62,6 +67,7 @@ impl Options {
             trust: Trust::System,
             credentials,
             attach: None,
+            seqs_before_jumps: Vec::new(),
             watch: false,
             software: concat!("roost-client/", env!("CARGO_PKG_VERSION")).to_owned(),
             pending_max: 1024,

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use crate::backoff::Backoff;
 use crate::bounds::Permit;
 use crate::error::{Error, Refusal};
+use crate::inbox::Rewind;
 use crate::message::{Cursor, Source};
 
 pub(crate) type Reply = oneshot::Sender<Result<Cursor, Error>>;
@@ -140,6 +141,18 @@ impl Reads {
         }
         if conversation.waiting.is_empty() {
             self.conversations.remove(&answer.from);
+        }
+    }
+
+    /// Moves the marks of discarded entries to the end of the entries that are left.
+    pub(crate) fn rewind(&mut self, rewind: &Rewind) {
+        if rewind.is_empty() {
+            return;
+        }
+        let conversations = self.conversations.values_mut();
+        let marks = conversations.flat_map(|conversation| &mut conversation.waiting);
+        for mark in marks.filter(|mark| rewind.has_discarded(mark.up_to)) {
+            (mark.up_to, mark.place) = (rewind.to, None);
         }
     }
 

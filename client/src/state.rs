@@ -9,7 +9,7 @@ use crate::backoff::Backoff;
 use crate::clock::{Moment, ServerClock};
 use crate::conversation::Taken;
 use crate::error::{Error, Refusal};
-use crate::inbox::Inbox;
+use crate::inbox::{Inbox, Rewind};
 use crate::message::{Cursor, Event, Receipt};
 use crate::options::Options;
 use crate::pipeline::Pipeline;
@@ -87,7 +87,11 @@ impl State {
         let now = Instant::now();
         Self {
             pipeline: Pipeline::new(backoff),
-            inbox: Inbox::new(options.attach.and_then(|attach| attach.cursor), window),
+            inbox: Inbox::new(
+                options.attach.and_then(|attach| attach.cursor),
+                &options.seqs_before_jumps,
+                window,
+            ),
             acks: Acks::new(wanted, backoff),
             reads: Reads::new(backoff),
             ticks: Ticks::new(backoff),
@@ -133,6 +137,17 @@ impl State {
             self.inbox.begin(cursor);
         }
         self.acks.connected(cursor);
+    }
+
+    /// Returns to an earlier cursor, before [`connected`](Self::connected) takes the welcome.
+    pub(crate) fn rewind(&mut self, to: Cursor) -> Rewind {
+        let rewind = self.inbox.rewind(to, self.attach_cursor());
+        self.acks.rewind(&rewind);
+        self.reads.rewind(&rewind);
+        if let Some(attach) = &mut self.options.attach {
+            attach.cursor = None;
+        }
+        rewind
     }
 
     pub(crate) fn disconnected(&mut self) {

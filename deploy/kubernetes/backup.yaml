@@ -2,7 +2,8 @@
 # keys from the secret roost-bucket. It hands over the key of the backups, which no node stores.
 #
 #   roost token > backup.key        # keep a copy of it outside of Kubernetes
-#   kubectl --namespace roost create secret generic roost-backup --from-file=key=backup.key --from-literal=place=s3://bucket/roost
+#   kubectl --namespace roost create secret generic roost-backup --from-file=key=backup.key --from-literal=repository=s3://bucket/roost
+#   kubectl --namespace roost exec --stdin roost-0 -- /roost backup init s3://bucket/roost --key-file /dev/stdin < backup.key
 #   kubectl --namespace roost apply --filename deploy/kubernetes/backup.yaml
 apiVersion: batch/v1
 kind: CronJob
@@ -29,7 +30,7 @@ spec:
             command:
             - sh
             - -c
-            - kubectl exec --stdin roost-0 -- /roost backup "$(cat /backup/place)" --key-file /dev/stdin --keep 7 < /backup/key
+            - kubectl exec --stdin roost-0 -- /roost backup "$(cat /backup/repository)" --key-file /dev/stdin --keep-daily 7 < /backup/key
             securityContext:
               allowPrivilegeEscalation: false
               capabilities:

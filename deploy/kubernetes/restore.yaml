@@ -43,20 +43,22 @@ spec:
         image: registry.example/roost:1
         args:
         - restore
-        - $(PLACE)
+        - $(REPOSITORY)
         - --key-file=/backup/key
         - --set=name=roost-0
         - --set=data_dir=/var/lib/roost
         # If the nodes have this setting:
         # - --set=media.bucket=s3://bucket/files
-        # What must not be undone, as one more file in the secret roost-backup:
-        # - --repeat=/backup/repeat
+        # The audit logs of the old nodes, as one more file in the secret roost-backup:
+        # - --replay=/backup/admin.log
+        # If the repository has backups of several clusters:
+        # - --cluster=1a2b3c4d
         env:
-        - name: PLACE
+        - name: REPOSITORY
           valueFrom:
             secretKeyRef:
               name: roost-backup
-              key: place
+              key: repository
         envFrom:
         - secretRef:
             name: roost-bucket

@@ -69,6 +69,7 @@ pub(crate) fn frames_seeds() -> Vec<Vec<u8>> {
         urgent: false,
         about: None,
         status_of: None,
+        last_removal: None,
     };
     let read = ReadMark {
         from: "bob".to_owned(),

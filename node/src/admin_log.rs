@@ -1,9 +1,12 @@
 //! The log of administrators' commands: `admin.log` in the data directory of the node that has taken them, one JSON object per line.
 //!
-//! A line is written before its command is carried out. If that has changed an account, a second one says so, and `roost restore --repeat`
-//! reads these. A line names an account by a keyed hash, never by its phone number.
+//! A line is synced before its command is carried out, and the command fails if that is impossible.
+//! A change of an account gets a second line with its outcome, which `roost restore --replay`
+//! reads. A line names an account by a keyed hash, never by its phone number.
+//!
+//! The node never deletes lines. It opens the file for each line, so the operator can rotate it.
 
-use std::fs::{self, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
@@ -13,11 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::auth::ClusterSecret;
 
-/// At this size the file becomes `admin.log.1`, in place of the one before.
-const FILE_BYTES_MAX: u64 = 16 << 20;
-
 /// What an administrator has asked for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[allow(missing_docs, reason = "named after the commands")]
 pub enum Action {
@@ -32,6 +32,7 @@ pub enum Action {
     GrantToken,
     RevokeToken,
     SetWebhook,
+    RemoveWebhook,
     ExportAccount,
     ListAccounts,
     SetStanding,
@@ -60,9 +61,36 @@ pub struct Line {
     /// The device, token, node or shard that the command is about; the blocked user; or the number of refused calls.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// The command was carried out.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_done: bool,
+    /// Absent in the line that precedes the command.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outcome: Option<Outcome>,
+    /// Set if a restore has applied this line and copied it here: the start of this cluster's log.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replayed_at: Option<Position>,
+}
+
+/// The result of a change of an account. A change whose result is unknown gets no second line.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Outcome {
+    /// The change is committed at or before this position.
+    Done(Position),
+    /// The change was rejected.
+    Rejected,
+}
+
+/// A position in the Raft log of a shard. It orders changes and backups without clocks.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Position {
+    /// The id of the cluster.
+    pub cluster: String,
+    /// The shard of the account.
+    pub shard: u32,
+    /// The Raft term. A restored cluster continues with higher terms than its backup has.
+    pub term: u64,
+    /// The log index.
+    pub index: u64,
 }
 
 /// What stands for an account in the log: `#` and 32 hexadecimal digits.
@@ -82,19 +110,24 @@ impl AdminLog {
         Self(Mutex::new(data_dir.join("admin.log")))
     }
 
-    /// Appends a line, without sync. Blocks.
+    /// Appends a line and syncs it. Blocks.
     ///
     /// # Errors
-    /// When the disk is full or fails.
+    /// The disk is full or fails. No partial line is left if the file can still be truncated.
     pub fn append(&self, line: &Line) -> io::Result<()> {
-        let path = self.0.lock();
-        if fs::metadata(&*path).is_ok_and(|file| file.len() >= FILE_BYTES_MAX) {
-            fs::rename(&*path, path.with_extension("log.1"))?;
-        }
         let mut text = serde_json::to_vec(line)?;
         text.push(b'\n');
+        let path = self.0.lock();
         let mut options = OpenOptions::new();
-        options.create(true).append(true).mode(0o600);
-        options.open(&*path)?.write_all(&text)
+        let mut file = options.create(true).append(true).mode(0o600).open(&*path)?;
+        let length = file.metadata()?.len();
+        file.write_all(&text)
+            .inspect_err(|_| drop(file.set_len(length)))?;
+        if let (0, Some(directory)) = (length, path.parent()) {
+            File::open(directory)?.sync_all()?;
+        }
+        // Concurrent commands share a sync.
+        drop(path);
+        file.sync_data()
     }
 }

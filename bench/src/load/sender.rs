@@ -145,6 +145,7 @@ impl Sender {
             urgent: false,
             about: None,
             status_of: None,
+            last_removal: None,
         }));
     }
 

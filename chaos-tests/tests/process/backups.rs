@@ -24,11 +24,11 @@ fn setup() -> Setup {
     Setup::nodes(1).shards(2)
 }
 
-fn account(lab: &Lab, device: &Credentials) -> Result<OwnAccount> {
+pub(crate) fn account(lab: &Lab, device: &Credentials) -> Result<OwnAccount> {
     Ok(Accounts::new(lab.cluster.client_urls())?.login(device)?)
 }
 
-async fn upload(lab: &Lab, from: &Credentials, bytes: usize) -> Result<File> {
+pub(crate) async fn upload(lab: &Lab, from: &Credentials, bytes: usize) -> Result<File> {
     let path = lab.directory().join("film.mp4");
     fs::write(&path, content(bytes))?;
     Ok(account(lab, from)?.upload(&path, BOB, |_, _| ()).await?)
@@ -46,18 +46,21 @@ async fn send(lab: &Lab, from: &Credentials, to: &str, text: &str) -> Result<()>
     Ok(())
 }
 
-/// Receives and acknowledges the messages behind a cursor, up to the one with this text. Returns their texts, and the cursor.
+/// Receives and acknowledges messages up to the one with this text, as a program that has stored
+/// these cursors, newest first. Returns their texts, and the new cursor.
 async fn receive(
     lab: &Lab,
     device: &Credentials,
-    cursor: Option<Cursor>,
+    stored: &[Cursor],
     last: &str,
 ) -> Result<(Vec<String>, Cursor)> {
     let attach = AttachOptions {
-        cursor,
+        cursor: stored.first().copied(),
         ..AttachOptions::default()
     };
-    let client = Client::connect(lab.anywhere(device).attach(attach))?;
+    let mut options = lab.anywhere(device).attach(attach);
+    options.seqs_before_jumps = stored.iter().skip(1).map(|cursor| cursor.seq).collect();
+    let client = Client::connect(options)?;
     let (mut entries, mut texts) = (client.entries(), Vec::new());
     loop {
         let incoming = within(LIMIT, last, entries.next())
@@ -74,7 +77,7 @@ async fn receive(
 }
 
 /// Destroys the cluster, and starts its first node from a backup.
-async fn restore(lab: &mut Lab, backups: &Backups, options: &[&str]) -> Result<Output> {
+pub(crate) async fn restore(lab: &mut Lab, backups: &Backups, options: &[&str]) -> Result<Output> {
     lab.cluster.kill_all().await?;
     for node in lab
         .cluster
@@ -93,7 +96,7 @@ async fn restore(lab: &mut Lab, backups: &Backups, options: &[&str]) -> Result<O
 }
 
 fn objects(backups: &Backups, directory: &str) -> Result<Vec<PathBuf>> {
-    lab::files(&Path::new(&backups.place).join(directory))
+    lab::files(&Path::new(&backups.location).join(directory))
 }
 
 /// Goal: what has waited comes back, what was removed since stays removed if the list says so, and a device misses no new message
@@ -128,7 +131,7 @@ async fn a_restored_cluster_has_what_waited_and_gives_no_number_twice() -> Resul
     }
 
     send(&lab, &ann, BOB, "later").await?;
-    let (_, mut cursor) = receive(&lab, &bob, None, "later").await?;
+    let mut cursors = vec![receive(&lab, &bob, &[], "later").await?.1];
     lab.admin()?.remove_device(ANN, "laptop").await?;
     let log = fs::read_to_string(lab.cluster.node(1).data_dir().join("admin.log"))?;
     ensure!(!log.contains(ANN), "a phone number is in the log: {log}");
@@ -139,9 +142,9 @@ async fn a_restored_cluster_has_what_waited_and_gives_no_number_twice() -> Resul
     )?;
 
     for new in ["after the first restoration", "after the second"] {
-        let output = restore(&mut lab, &backups, &["--repeat", &list.to_string_lossy()]).await?;
+        let output = restore(&mut lab, &backups, &["--replay", &list.to_string_lossy()]).await?;
         ensure!(
-            output.stdout.contains("repeated 2 of 2"),
+            output.stdout.contains("lines 11-12: replayed"),
             "{}",
             output.stdout
         );
@@ -152,10 +155,10 @@ async fn a_restored_cluster_has_what_waited_and_gives_no_number_twice() -> Resul
         );
         send(&lab, &carol, BOB, "blocked").await?;
         send(&lab, &ann, BOB, new).await?;
-        let texts;
-        (texts, cursor) = receive(&lab, &bob, Some(cursor), new).await?;
+        let (texts, cursor) = receive(&lab, &bob, &cursors, new).await?;
+        cursors.insert(0, cursor);
         ensure!(texts == [new], "{texts:?}");
-        ensure!(receive(&lab, &carol, None, "waits").await?.0 == ["waits"]);
+        ensure!(receive(&lab, &carol, &[], "waits").await?.0 == ["waits"]);
         let saved = account(&lab, &bob)?
             .download(ANN, &file, lab.directory(), |_, _| ())
             .await?;
@@ -178,7 +181,7 @@ async fn a_damaged_or_incomplete_backup_is_refused() -> Result<()> {
     backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
     let target = Lab::prepare(setup(), |config| config)?;
     let node = target.cluster.node(1);
-    let parts = objects(&backups, "")?;
+    let parts = [objects(&backups, "backups")?, objects(&backups, "files")?].concat();
     ensure!(
         parts.len() == 4,
         "two shards, a file and the list: {parts:?}"
@@ -199,7 +202,7 @@ async fn a_damaged_or_incomplete_backup_is_refused() -> Result<()> {
                 .expect(cli::REFUSED)?;
             let (text, name) = (
                 output.stdout + &output.stderr,
-                part.strip_prefix(&backups.place)?,
+                part.strip_prefix(&backups.location)?,
             );
             ensure!(
                 text.contains(&*name.to_string_lossy()) || text.contains("no complete backup"),
@@ -241,8 +244,8 @@ async fn a_damaged_or_incomplete_backup_is_refused() -> Result<()> {
     lab.pass().await
 }
 
-/// Goal: a file is copied once, and leaves the place with the last backup that names it. A cluster that was created anew, or another key,
-/// pushes out no backup.
+/// Goal: a file is copied once, and leaves the repository with the last backup that names it. A
+/// cluster that was created anew, or another key, pushes out no backup.
 #[tokio::test]
 async fn old_backups_are_deleted_only_by_their_own_cluster() -> Result<()> {
     let mut lab = Lab::start(setup()).await?;
@@ -252,7 +255,7 @@ async fn old_backups_are_deleted_only_by_their_own_cluster() -> Result<()> {
     );
     let file = upload(&lab, &ann, FILE_BYTES).await?;
     let backups = Backups::of(&lab).await?;
-    let write = async |backups: &Backups| backups.run(&["backup"], &["--keep", "2"]).await;
+    let write = async |backups: &Backups| backups.run(&["backup"], &["--keep-last", "2"]).await;
     write(&backups).await?.expect(cli::OK)?;
     let copy = objects(&backups, "files")?.pop().context("no file")?;
     let sealed = fs::read(&copy)?;
@@ -288,8 +291,9 @@ async fn old_backups_are_deleted_only_by_their_own_cluster() -> Result<()> {
     lab.pass().await
 }
 
-/// Goal: a copy of the admin token does not get the cluster's secret, which no change of the token would take back. Files of a first try
-/// with another key are not trusted. A file that the cluster has lost is reported once, and does not fail all later backups.
+/// Goal: a copy of the admin token does not get the cluster's secret, which no change of the token
+/// would take back. A file that is damaged in the repository is copied again. A file that the
+/// cluster has lost is reported once, and does not fail all later backups.
 #[tokio::test]
 async fn a_backup_needs_the_secret_and_says_what_it_lacks() -> Result<()> {
     let lab = Lab::start(setup()).await?;
@@ -312,13 +316,12 @@ async fn a_backup_needs_the_secret_and_says_what_it_lacks() -> Result<()> {
     );
 
     first.run(&["backup"], &[]).await?.expect(cli::OK)?;
-    fs::remove_dir_all(Path::new(&first.place).join("backups"))?;
-    let second = Backups {
-        place: first.place,
-        ..Backups::of(&lab).await?
-    };
-    second.run(&["backup"], &[]).await?.expect(cli::OK)?;
-    second
+    fs::write(
+        objects(&first, "files")?.pop().context("no file")?,
+        "damaged",
+    )?;
+    first.run(&["backup"], &[]).await?.expect(cli::OK)?;
+    first
         .run(&["backup", "verify"], &[])
         .await?
         .expect(cli::OK)?;
@@ -328,21 +331,154 @@ async fn a_backup_needs_the_secret_and_says_what_it_lacks() -> Result<()> {
         fs::remove_file(file)?;
     }
     for code in [cli::UNAVAILABLE, cli::OK] {
-        let output = second.run(&["backup"], &[]).await?.expect(code)?;
+        let output = first.run(&["backup"], &[]).await?.expect(code)?;
         ensure!(
             output.stdout.contains("1 files are MISSING"),
             "{}",
             output.stdout
         );
     }
-    second
+    first
         .run(&["backup", "verify"], &[])
         .await?
         .expect(cli::REFUSED)?;
     lab.pass().await
 }
 
-/// Goal: backups work with a bucket, and a restored cluster has its own copy of each file that was in one.
+/// Every audited change of an account is replayed or reported, by its log position. The erasure of
+/// Ann's first account is only milliseconds older than the backup, and must not hit her second one.
+#[tokio::test]
+async fn a_replay_applies_exactly_the_changes_that_the_backup_lacks() -> Result<()> {
+    let mut lab = Lab::start(setup().toml("[app]\nprivate_hosts = ['127.0.0.1']")).await?;
+    let backups = Backups::of(&lab).await?;
+    let roost = async |words: &[&str]| backups.cli.run(words).await?.expect(cli::OK);
+    for service in ["moved", "closed"] {
+        roost(&["account", "webhook", service, "http://127.0.0.1:9/old"]).await?;
+    }
+    lab.add_device(ANN, "old").await?;
+    lab.admin()?.remove_account(ANN).await?;
+    let ann = lab.add_device(ANN, "phone").await?;
+    backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
+    roost(&["account", "webhook", "moved", "http://127.0.0.1:9/new"]).await?;
+    roost(&["account", "webhook", "closed", "--off"]).await?;
+    for suspended in [true, false] {
+        lab.admin()?.suspend_account(ANN, suspended).await?;
+    }
+    lab.add_device(BOB, "phone").await?;
+
+    // The second restore has only the log of the first restored cluster.
+    for attention in [&["set-webhook", "add-device"][..], &["set-webhook"]] {
+        let log = lab.directory().join("admin.log");
+        fs::copy(lab.cluster.node(1).data_dir().join("admin.log"), &log)?;
+        let options = ["--json", "--replay", &log.to_string_lossy()];
+        let report = restore(&mut lab, &backups, &options)
+            .await?
+            .json()?
+            .remove(0);
+        let lines = report["replay"].as_array().context("no report")?;
+        ensure!(lines.len() == fs::read_to_string(&log)?.lines().count());
+        let flagged = lines.iter().filter(|line| line["needs_attention"] == true);
+        ensure!(
+            flagged.map(|line| &line["command"]).eq(attention),
+            "{report}"
+        );
+        Client::connect(lab.anywhere(&ann))?.ready().await?;
+        for service in ["moved", "closed"] {
+            let service = lab.admin()?.change_service(service, None).await?.service;
+            ensure!(service.is_some_and(|service| service.webhook.is_none()));
+        }
+    }
+    lab.pass().await
+}
+
+/// The operator first restores the wrong backup. The lines that this copies into the new log are
+/// older than the right backup, and must not erase the account that was created after them.
+#[tokio::test]
+async fn a_second_restore_skips_copied_lines_that_its_backup_includes() -> Result<()> {
+    let mut lab = Lab::start(setup()).await?;
+    let backups = Backups::of(&lab).await?;
+    lab.add_device(ANN, "old").await?;
+    backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
+    lab.admin()?.remove_account(ANN).await?;
+    let ann = lab.add_device(ANN, "phone").await?;
+    backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
+    let real = lab.admin()?.status().await?.cluster_id;
+    for number in ["1", "2"] {
+        let log = lab.directory().join("admin.log");
+        fs::copy(lab.cluster.node(1).data_dir().join("admin.log"), &log)?;
+        restore(
+            &mut lab,
+            &backups,
+            &["--backup", number, "--replay", &log.to_string_lossy()],
+        )
+        .await?;
+    }
+    Client::connect(lab.anywhere(&ann))?.ready().await?;
+
+    // For all that the repository knows, this cluster is a rehearsal.
+    backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
+    let (prune, delete) = (["backup", "prune"], ["--delete-cluster", &real, "--force"]);
+    backups
+        .run(&prune, &delete[..2])
+        .await?
+        .expect(cli::REFUSED)?;
+    backups.run(&prune, &delete).await?.expect(cli::OK)?;
+    lab.pass().await
+}
+
+#[tokio::test]
+async fn an_admin_command_fails_without_its_audit_log_while_messages_flow() -> Result<()> {
+    let lab = Lab::start(setup()).await?;
+    let ann = lab.add_device(ANN, "phone").await?;
+    let log = lab.cluster.node(1).data_dir().join("admin.log");
+    fs::remove_file(&log)?;
+    std::os::unix::fs::symlink("/dev/full", &log)?;
+    let error = lab
+        .admin()?
+        .remove_account(ANN)
+        .await
+        .err()
+        .context("it was carried out")?;
+    ensure!(error.to_string().contains("admin.log"), "{error}");
+    send(&lab, &ann, ANN, "the account still exists").await?;
+    lab.pass().await
+}
+
+/// The node that serves the command is down for longer than the attempts for one file take.
+#[tokio::test]
+async fn a_backup_waits_for_its_node_and_reports_no_file_as_missing() -> Result<()> {
+    let mut lab = Lab::start(setup().toml("[raft]\nsnapshot_bytes_per_second = 1048576")).await?;
+    let ann = lab.add_device(ANN, "phone").await?;
+    upload(&lab, &ann, FILE_BYTES).await?;
+    upload(&lab, &ann, 4 << 20).await?;
+    let backups = Backups::of(&lab).await?;
+    let crash = async {
+        let has_a_file = async || Ok(objects(&backups, "files")?.pop());
+        until(LIMIT, "the first file is copied", has_a_file).await?;
+        lab.kill(1).await?;
+        tokio::time::sleep(std::time::Duration::from_secs(15)).await;
+        lab.restart(1).await
+    };
+    let ((), output) = futures::try_join!(crash, backups.run(&["backup"], &["--json"]))?;
+    let output = output.expect(cli::OK)?;
+    ensure!(
+        output.stderr.contains("retrying"),
+        "the backup was over before the crash"
+    );
+    ensure!(
+        output.stderr.contains("copying and verifying files: "),
+        "no progress was shown"
+    );
+    ensure!(
+        output.json()?[0]["backup"]["files"] == 2,
+        "{}",
+        output.stdout
+    );
+    lab.pass().await
+}
+
+/// Goal: backups work with a bucket, and a restored cluster has its own copy of each file that was
+/// in one. The old cluster's copies are deleted only on request, and not while it may be running.
 #[tokio::test]
 async fn a_backup_in_a_bucket_restores_the_files_of_a_bucket() -> Result<()> {
     /// More than one piece of an upload.
@@ -363,15 +499,39 @@ async fn a_backup_in_a_bucket_restores_the_files_of_a_bucket() -> Result<()> {
     .await?;
     let mut backups = Backups::of(&lab).await?;
     backups.cli = backups.cli.env(bucket.env());
-    "s3://pictures/backups".clone_into(&mut backups.place);
+    "s3://pictures/backups".clone_into(&mut backups.location);
+    backups.run(&["backup"], &[]).await?.expect(cli::REFUSED)?;
+    backups
+        .run(&["backup", "init"], &[])
+        .await?
+        .expect(cli::OK)?;
     for _ in 0..2 {
         backups
-            .run(&["backup"], &["--keep", "1"])
+            .run(&["backup"], &["--keep-last", "1"])
             .await?
             .expect(cli::OK)?;
     }
+    let old = lab.admin()?.status().await?.cluster_id;
     restore(&mut lab, &backups, &[]).await?;
+    let new = lab.admin()?.status().await?.cluster_id;
+    let delete = async |cluster: &str, options: &[&str]| {
+        let words = [
+            "bucket",
+            "delete",
+            "s3://pictures/roost",
+            "--cluster",
+            cluster,
+        ];
+        backups.cli.run(&[&words, options].concat()).await
+    };
+    for running in [&old, &new] {
+        delete(running, &[]).await?.expect(cli::REFUSED)?;
+    }
+    bucket.delete_heartbeat(&old).await?;
+    delete(&old, &["--dry-run"]).await?.expect(cli::OK)?;
     ensure!(bucket.files().await? == 2, "each cluster has its own copy");
+    delete(&old, &[]).await?.expect(cli::OK)?;
+    ensure!(bucket.files().await? == 1, "the old cluster's copy is left");
     let saved = account(&lab, &bob)?
         .download(ANN, &file, lab.directory(), |_, _| ())
         .await?;
@@ -379,23 +539,22 @@ async fn a_backup_in_a_bucket_restores_the_files_of_a_bucket() -> Result<()> {
     lab.pass().await
 }
 
-/// Goal: backups of earlier versions stay readable. The place is read-only, as far as the command knows.
+/// Goal: backups of earlier versions stay readable.
 #[tokio::test]
 async fn the_recorded_backup_is_restored() -> Result<()> {
     let recorded = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/tests/recorded/backup-1");
     let mut lab = Lab::prepare(setup(), |config| config)?;
     let backups = Backups {
-        place: recorded.display().to_string(),
+        location: recorded.display().to_string(),
         key_file: recorded.join("sample.key"),
         ..Backups::of(&lab).await?
     };
-    let output = restore(&mut lab, &backups, &["--after", "0"]).await?;
+    let output = restore(&mut lab, &backups, &[]).await?;
     ensure!(
         output.stdout.contains("1 files") && output.stdout.contains("2 accounts"),
         "{}",
         output.stdout
     );
-    ensure!(!recorded.join("restorations").exists());
     lab.queued_entries(BOB).await?;
     lab.pass().await
 }

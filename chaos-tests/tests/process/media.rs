@@ -472,6 +472,18 @@ impl Bucket {
         Ok(listed.matches("<Key>").count() - listed.matches("/heartbeat</Key>").count())
     }
 
+    /// Deletes the heartbeat of a cluster, as if it had stopped long ago.
+    pub(crate) async fn delete_heartbeat(&self, cluster_id: &str) -> Result<()> {
+        let delete = format!(
+            "DELETE /{}/roost/{cluster_id}/heartbeat HTTP/1.1\r\n\
+             Authorization: AWS4-HMAC-SHA256 Credential=test/20260101/us-east-1/s3/aws4_request",
+            Self::NAME
+        );
+        let (status, ..) = ask(&self.address, None, &delete, b"").await?;
+        ensure!(status == 204, "the heartbeat was not deleted: {status}");
+        Ok(())
+    }
+
     /// Pauses the server's process, or lets it continue.
     fn set_up(&self, is_up: bool) -> Result<()> {
         let pid = self.server.id().and_then(|pid| Pid::from_raw(pid as i32));

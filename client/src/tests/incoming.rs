@@ -45,7 +45,7 @@ async fn entries_that_come_again_are_dropped() {
     let mut server = Server::start().await;
     let client = attached(&server);
     let mut session = server.welcome().await;
-    assert_eq!(session.hello.attach.expect("attached").cursor, None);
+    assert_eq!(session.hello.attach.clone().expect("attached").cursor, None);
     session.entries([1, 2, 3]).await;
     assert_eq!(take(&client, 3).await, [1, 2, 3]);
     client.ack(cursor(1));
@@ -53,7 +53,7 @@ async fn entries_that_come_again_are_dropped() {
     drop(session);
 
     let session = server.accept().await;
-    let attach = session.hello.attach.expect("attached");
+    let attach = session.hello.attach.clone().expect("attached");
     assert_eq!(
         attach.cursor,
         Some(place(1)),
@@ -220,7 +220,7 @@ async fn a_refused_cursor_is_given_up() {
     let session = server.accept().await;
     session.goodbye(Code::BadCursor, &[]).await;
     let session = server.accept().await;
-    assert_eq!(session.hello.attach.expect("attached").cursor, None);
+    assert_eq!(session.hello.attach.clone().expect("attached").cursor, None);
     session.welcome(100, 2).await;
     session.entries([3]).await;
     assert_eq!(take(&client, 1).await, [3]);

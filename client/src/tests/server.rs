@@ -259,7 +259,7 @@ impl Session {
             to: send.to.clone(),
             status: status as i32,
             place: Some(place(seq)),
-            error: None,
+            ..v1::SendAnswer::default()
         }))
         .await;
     }
@@ -269,8 +269,8 @@ impl Session {
             id: send.id.clone(),
             to: send.to.clone(),
             status: v1::Status::Refused as i32,
-            place: None,
             error: Some(error),
+            ..v1::SendAnswer::default()
         }))
         .await;
     }

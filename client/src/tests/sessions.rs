@@ -211,7 +211,7 @@ async fn each_session_shows_that_its_client_is_there_and_whose_it_is() {
     };
     for (counter, expected) in [(1, None), (5, epoch(1)), (7, epoch(1))] {
         let mut session = server.accept().await;
-        let attach = session.hello.attach.expect("it attaches");
+        let attach = session.hello.attach.clone().expect("it attaches");
         assert!(attach.on_first_frame);
         assert_eq!(attach.client, expected, "that of the first session");
         session.welcome_as(100, 0, epoch(counter)).await;

@@ -1,28 +1,38 @@
-//! Backups of a whole cluster, in a directory or an S3 bucket: the [`Place`].
+//! Backups of a whole cluster, in a [`Repository`]: a directory or a path in an S3 bucket.
 //!
-//! This module runs in `roost backup` and `roost restore`, never in a node, so the cluster does not have the [`Key`]. A place holds:
+//! This module runs in `roost backup` and `roost restore`, never in a node, so the cluster does not
+//! have the [`Key`]. A repository holds these objects:
 //!
 //! | object | content |
 //! |---|---|
-//! | `backups/TIME/shard-N` | the state of a user shard at the cut (`replica/cuts.rs`), as the chunks of a snapshot |
-//! | `backups/TIME/contents` | `storage.Contents`. It is written last: without it there is no backup |
-//! | `files/SHARD/ID` | a file of a user. Files never change, so all backups share them |
-//! | `restorations/N` | empty: a restoration has had this number |
+//! | `config` | written by [`Repository::init`]; proves that the location and the key are right |
+//! | `backups/NAME/shard-N` | the state of a user shard (`replica/cuts.rs`), as snapshot chunks |
+//! | `backups/NAME/contents` | the manifest (`storage.Contents`); written last, it completes the backup |
+//! | `backups/NAME/unfinished` | empty; tells a failed run from a backup whose manifest is lost |
+//! | `files/SHARD/ID` | a user's file; files never change, so all backups share them |
+//! | `lock`, `locks/ID` | empty; see [`lock`] |
 //!
-//! All but the last are [`sealed`]. The meta shard is not in a backup, because a restored cluster has other nodes.
+//! All but the empty ones are encrypted ([`sealed`]). The meta shard is not in a backup, because a
+//! restored cluster has other nodes.
 
-mod place;
+mod lock;
+mod name;
+mod progress;
 mod prune;
 mod read;
-pub mod repeat;
+pub mod replay;
+mod repository;
 mod sealed;
 #[cfg(test)]
 mod tests;
 mod write;
 
-pub use place::Place;
-pub use prune::prune;
+pub use lock::Lock;
+pub use name::Name;
+pub use progress::Progress;
+pub use prune::{Plan, Retention, Scope, Verdict};
 pub use read::{Backup, Flaws, Part};
+pub use repository::Repository;
 pub use sealed::Key;
 pub use write::{Written, write};
 

@@ -1,30 +1,25 @@
-//! Reads a backup, and checks it.
+//! Selects a backup, reads it, and checks it.
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use object_store::buffered::BufReader;
 use roost_proto::storage::{Contents, FileCopy, ListedFile};
-use roost_proto::v1::Restoration;
 
-use super::PARTS_AT_ONCE;
-use super::place::{Place, RESTORATIONS, file_object, shard_object};
-use super::sealed::Opener;
-use crate::shard::LEAPS_MAX;
+use super::repository::{Repository, file_object, shard_object};
+use super::sealed::{Damaged, Opener};
+use super::{Name, PARTS_AT_ONCE, Progress};
 
-/// By how many leaps a restoration is ahead of all that are known. The lost cluster may have recovered a shard after its backup, with
-/// one leap each time.
-const LEAPS_AHEAD: u32 = 8;
-
-/// Restorations that a cluster tells its clients of.
-const RESTORATIONS_MAX: usize = 16;
-
-/// A backup whose list of contents is intact.
-pub struct Backup<'p> {
-    place: &'p Place,
-    /// Its name at the place.
-    pub name: String,
-    /// What it holds.
+/// A backup whose manifest is intact.
+pub struct Backup<'r> {
+    /// The repository that holds it.
+    pub repository: &'r Repository,
+    /// Its name there.
+    pub name: Name,
+    /// Its manifest.
     pub contents: Contents,
 }
 
@@ -32,11 +27,12 @@ pub struct Backup<'p> {
 pub struct Part {
     object: String,
     frames: Opener<BufReader>,
-    /// Bytes that the list of contents still expects.
+    /// Bytes that the manifest still expects.
     left: u64,
+    progress: Arc<Progress>,
 }
 
-/// What is wrong with the parts of a backup.
+/// The errors in the parts of a backup.
 #[derive(Debug)]
 pub struct Flaws {
     /// With any of these, nothing can be restored.
@@ -46,8 +42,8 @@ pub struct Flaws {
 }
 
 /// Reads an object to its end.
-pub(super) async fn check(place: &Place, object: String, bytes: u64) -> Result<()> {
-    let mut part = Part::open(place, object, bytes).await?;
+pub(super) async fn check(repository: &Repository, object: String, bytes: u64) -> Result<()> {
+    let mut part = Part::open(repository, object, bytes).await?;
     while part.next().await?.is_some() {}
     Ok(())
 }
@@ -60,8 +56,9 @@ async fn failures(checks: impl Iterator<Item: Future<Output = Result<()>>>) -> V
         .await
 }
 
-/// The objects of a backup apart from its list of contents, each with its bytes.
-pub(super) fn parts(name: &str, contents: &Contents) -> impl Iterator<Item = (String, u64)> {
+/// Returns the objects of a backup apart from its manifest, each with its size in bytes. The states
+/// come first.
+pub(super) fn parts(name: &Name, contents: &Contents) -> impl Iterator<Item = (String, u64)> {
     let shards = (0..).zip(&contents.shard_bytes);
     let shards = shards.map(move |(shard, bytes)| (shard_object(name, shard), *bytes));
     let files = contents
@@ -71,42 +68,65 @@ pub(super) fn parts(name: &str, contents: &Contents) -> impl Iterator<Item = (St
     shards.chain(files.map(|file| (file_object(file), file.size)))
 }
 
-impl<'p> Backup<'p> {
-    /// Opens the backup with this name, or the newest one.
+impl Repository {
+    /// Returns the backup with this name or sequence number. Without one, returns the newest backup
+    /// of each cluster, oldest first. `cluster` restricts both to one cluster.
     ///
     /// # Errors
-    /// There is no such backup, its list of contents is damaged, or the key is wrong.
-    pub async fn open(place: &'p Place, name: Option<String>) -> Result<Self> {
-        let name = match name {
-            Some(name) => name,
-            None => place
-                .backups()
-                .await?
-                .pop()
-                .context("this place has no complete backup")?,
+    /// No backup matches, or the repository cannot be read.
+    pub async fn select(&self, backup: Option<&str>, cluster: Option<&str>) -> Result<Vec<Name>> {
+        let mut names = self.backups().await?;
+        let is_named = |name: &Name, wanted: &str| {
+            wanted == name.to_string() || wanted.parse() == Ok(name.sequence)
         };
-        let contents = place.contents(&name).await?;
+        names.retain(|name| backup.is_none_or(|wanted| is_named(name, wanted)));
+        names.retain(|name| cluster.is_none_or(|wanted| name.is_of(wanted)));
+        let newest: BTreeMap<_, _> = names.iter().map(|name| (&name.cluster, name)).collect();
+        let mut newest: Vec<Name> = newest.into_values().cloned().collect();
+        newest.sort();
+        match (newest.is_empty(), backup.or(cluster)) {
+            (true, Some(wanted)) => bail!("no backup matches {wanted}; see `roost backup list`"),
+            (true, None) => bail!("this repository has no complete backup"),
+            (false, _) => Ok(newest),
+        }
+    }
+}
+
+impl<'r> Backup<'r> {
+    /// Reads the manifest of a backup.
+    ///
+    /// # Errors
+    /// The manifest is missing or damaged, or the repository cannot be read.
+    pub async fn open(repository: &'r Repository, name: Name) -> Result<Self> {
         Ok(Self {
-            place,
+            contents: repository.contents(&name).await?,
+            repository,
             name,
-            contents,
         })
     }
 
-    /// Reads all parts. Returns what is wrong with each that is damaged or missing. Such files count as missing from then on.
+    /// Returns the size of all states and stored files, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        parts(&self.name, &self.contents)
+            .map(|(_, bytes)| bytes)
+            .sum()
+    }
+
+    /// Reads all parts, and returns the error of each one that is damaged or missing. Such files
+    /// count as missing from then on.
     pub async fn verify(&mut self) -> Flaws {
-        let place = self.place;
+        let repository = self.repository;
+        repository.progress.start("verifying", Some(self.bytes()));
         let states = parts(&self.name, &self.contents).take(self.contents.shard_bytes.len());
-        let states = states.map(|(object, bytes)| check(place, object, bytes));
+        let states = states.map(|(object, bytes)| check(repository, object, bytes));
         let states = failures(states).await;
         let files = self.contents.files.iter_mut().map(async |file| {
+            let object = file_object(file);
             let checked = match file.copy() {
-                FileCopy::Stored => check(place, file_object(file), file.size).await,
+                FileCopy::Stored => check(repository, object, file.size).await,
                 FileCopy::Released => Ok(()),
-                FileCopy::Missing => Err(anyhow!(
-                    "{}: the cluster could not read it",
-                    file_object(file)
-                )),
+                FileCopy::Missing => Err(anyhow!("{object}: the cluster could not read it")),
             };
             checked.inspect_err(|_| file.set_copy(FileCopy::Missing))
         });
@@ -114,68 +134,35 @@ impl<'p> Backup<'p> {
         Flaws { states, files }
     }
 
-    /// The state of a user shard.
+    /// Opens the state of a user shard.
     ///
     /// # Errors
     /// It is missing or damaged.
     pub async fn shard(&self, shard: u32) -> Result<Part> {
         let bytes = self.contents.shard_bytes.get(shard as usize);
         let bytes = *bytes.context("the backup has no such shard")?;
-        Part::open(self.place, shard_object(&self.name, shard), bytes).await
+        Part::open(self.repository, shard_object(&self.name, shard), bytes).await
     }
 
-    /// A file of the list of contents.
+    /// Opens a file of the manifest.
     ///
     /// # Errors
     /// It is missing or damaged.
     pub async fn file(&self, file: &ListedFile) -> Result<Part> {
-        Part::open(self.place, file_object(file), file.size).await
-    }
-
-    /// The restorations that a cluster from this backup has had, with a new one at the end, which is noted at the place.
-    ///
-    /// The number of a restoration is how many leaps the numbers of all shards have made after it (`shard/renumber.rs`). It is higher
-    /// than that of every earlier restoration from this place, of whichever backup: clients may remember what those clusters gave.
-    /// `after` is the number of a restoration that the place does not know of; then nothing is noted there.
-    ///
-    /// # Errors
-    /// The place cannot be written.
-    pub async fn next_restoration(
-        &self,
-        after: Option<u32>,
-        now_ms: u64,
-    ) -> Result<Vec<Restoration>> {
-        let noted = self.place.list(RESTORATIONS).await?;
-        let noted = noted
-            .iter()
-            .filter_map(|it| it.rsplit('/').next()?.parse().ok());
-        let highest = noted.chain(after).fold(self.contents.leaps, u32::max);
-        let number = highest.saturating_add(LEAPS_AHEAD);
-        ensure!(
-            number <= LEAPS_MAX,
-            "the numbers of this cluster cannot leap any further"
-        );
-        if after.is_none() {
-            let noted = self.place.touch(&format!("{RESTORATIONS}/{number}")).await;
-            noted.context("cannot note the restoration beside the backups; for a place that is read-only, see --after")?;
-        }
-        let mut all = self.contents.restorations.clone();
-        all.push(Restoration {
-            number,
-            backup_ms: self.contents.time_ms,
-            restored_ms: now_ms,
-        });
-        Ok(all.split_off(all.len().saturating_sub(RESTORATIONS_MAX)))
+        Part::open(self.repository, file_object(file), file.size).await
     }
 }
 
 impl Part {
-    async fn open(place: &Place, object: String, left: u64) -> Result<Self> {
-        let frames = place.read(&object).await.with_context(|| object.clone())?;
+    async fn open(repository: &Repository, object: String, left: u64) -> Result<Self> {
         Ok(Self {
+            frames: repository
+                .read(&object)
+                .await
+                .with_context(|| object.clone())?,
             object,
-            frames,
             left,
+            progress: Arc::clone(&repository.progress),
         })
     }
 
@@ -186,13 +173,14 @@ impl Part {
     pub async fn next(&mut self) -> Result<Option<Bytes>> {
         let object = &self.object;
         let chunk = self.frames.next().await.with_context(|| object.clone())?;
+        self.progress.add(chunk.as_ref().map_or(0, Bytes::len));
         let left = match &chunk {
             Some(chunk) => self.left.checked_sub(chunk.len() as u64),
             None => (self.left == 0).then_some(0),
         };
-        self.left = left.with_context(|| {
-            format!("{object}: it has another size than the list of contents says")
-        })?;
+        self.left = left
+            .ok_or(Damaged::Length)
+            .with_context(|| object.clone())?;
         Ok(chunk)
     }
 }

@@ -5,7 +5,9 @@
 //! the ciphertext. The nonce of a frame is its number, and whether it is the last one, which is empty. So no frame can be left out or
 //! moved, and no object can be cut short or take the place of another.
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use std::io;
+
+use anyhow::{Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
@@ -21,7 +23,20 @@ const TAG_BYTES: usize = 16;
 /// The largest frame: several times a chunk of a snapshot with the largest row. It bounds what a damaged length can allocate.
 const FRAME_BYTES_MAX: usize = 32 << 20;
 
-/// The secret of all backups at a place.
+/// Lasting damage to an object, as opposed to an error of the disk or the network that may pass.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Damaged {
+    #[error("it is missing")]
+    Missing,
+    #[error("it is truncated or damaged")]
+    Length,
+    #[error("it is damaged, or was written by a newer version")]
+    Header,
+    #[error("it is damaged, or was written with another key")]
+    Content,
+}
+
+/// The secret of all backups in a repository.
 #[derive(Clone)]
 pub struct Key([u8; 32]);
 
@@ -102,38 +117,38 @@ pub(super) struct Opener<R> {
 impl<R: AsyncRead + Unpin> Opener<R> {
     pub(super) async fn new(key: &Key, name: &str, mut reader: R) -> Result<Self> {
         let mut header = [0; MAGIC.len() + SALT_BYTES];
-        reader
-            .read_exact(&mut header)
-            .await
-            .context("it cannot be read")?;
+        reader.read_exact(&mut header).await.map_err(read_error)?;
         let (magic, salt) = header.split_at(MAGIC.len());
-        ensure!(
-            magic == MAGIC,
-            "it is damaged, or was written by a newer version"
-        );
+        ensure!(magic == MAGIC, Damaged::Header);
         let cipher = Cipher::new(key, salt, name);
         Ok(Self { cipher, reader })
     }
 
     /// The next frame. `None` at the end of the object; only then is it known to be complete.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>> {
-        const SHORT: &str = "it cannot be read to its end";
-        let length = self.reader.read_u32().await.context(SHORT)? as usize;
-        ensure!(length <= FRAME_BYTES_MAX, "it is damaged");
+        let length = self.reader.read_u32().await.map_err(read_error)? as usize;
+        ensure!(length <= FRAME_BYTES_MAX, Damaged::Length);
         let mut frame = vec![0; length + TAG_BYTES];
-        self.reader.read_exact(&mut frame).await.context(SHORT)?;
+        self.reader
+            .read_exact(&mut frame)
+            .await
+            .map_err(read_error)?;
         let nonce = self.cipher.next_nonce(length == 0);
         let opened = self.cipher.0.open_in_place(nonce, Aad::empty(), &mut frame);
-        opened.map_err(|_| anyhow!("it is damaged, or was written with another key"))?;
+        opened.map_err(|_| Damaged::Content)?;
         if length == 0 {
-            ensure!(
-                self.reader.read(&mut [0]).await? == 0,
-                "it has bytes behind its end"
-            );
+            ensure!(self.reader.read(&mut [0]).await? == 0, Damaged::Length);
             return Ok(None);
         }
         frame.truncate(length);
         Ok(Some(frame.into()))
+    }
+}
+
+fn read_error(error: io::Error) -> anyhow::Error {
+    match error.kind() {
+        io::ErrorKind::UnexpectedEof => Damaged::Length.into(),
+        _ => anyhow::Error::new(error).context("it cannot be read"),
     }
 }
 
@@ -183,7 +198,11 @@ mod tests {
         let orders: [&[usize]; 3] = [&[0, 2, 1, 3], &[0, 1, 3], &[0, 1, 2, 3, 3]];
         let moved = orders.map(|order| order.iter().flat_map(|at| parts[*at].clone()).collect());
         for damaged in flipped.chain(cut).chain(moved) {
-            assert!(open(&KEY, "name", &damaged).await.is_err(), "{damaged:?}");
+            let opened = open(&KEY, "name", &damaged).await;
+            assert!(
+                opened.is_err_and(|error| error.is::<Damaged>()),
+                "{damaged:?}"
+            );
         }
     }
 }

@@ -158,10 +158,7 @@ pub(super) fn to_text(status: &StatusResponse) -> String {
     }
     if let Some(last) = status.restorations.last() {
         let (at, of) = (time(last.restored_ms), time(last.backup_ms));
-        text += &format!(
-            "restoration {} at {at}, from the backup of {of}\n",
-            last.number
-        );
+        text += &format!("restored at {at} from the backup of {of}\n");
     }
     if status.backup_ms > 0 {
         text += &format!("last backup {}\n", time(status.backup_ms));

@@ -19,7 +19,7 @@ use roost_proto::v1::Code;
 
 use crate::auth::AdminToken;
 use crate::cluster;
-use crate::shard::{AHEAD, BatchOutcome, Effects, Machine, Txn, done, level_after, refused};
+use crate::shard::{AHEAD, BatchOutcome, Effects, Leap, Machine, Txn, done, level_after, refused};
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
@@ -58,7 +58,7 @@ impl Machine for MetaShard {
     fn renumber(
         &self,
         txn: &mut Txn<'_>,
-        _: u32,
+        _: Leap,
         _: Option<&str>,
     ) -> Result<Option<String>, Error> {
         let key = Key::Cluster(txn.home());
@@ -92,7 +92,7 @@ impl Machine for Recovering {
     fn renumber(
         &self,
         txn: &mut Txn<'_>,
-        leaps: u32,
+        leap: Leap,
         after: Option<&str>,
     ) -> Result<Option<String>, Error> {
         let key = Key::Cluster(txn.home());
@@ -104,7 +104,7 @@ impl Machine for Recovering {
             cluster.active_level = cluster.active_level.max(self.active_level);
             txn.put_row(&key, &cluster);
         }
-        MetaShard.renumber(txn, leaps, after)
+        MetaShard.renumber(txn, leap, after)
     }
 }
 

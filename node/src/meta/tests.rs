@@ -213,7 +213,12 @@ fn leaders_tell_a_recovered_meta_shard_where_replicas_are() {
     let meta = Meta::of(3);
     let old = meta.state().placement[0].replicas.clone();
     let mut txn = Txn::new(&meta.0, HOME);
-    assert_eq!(MetaShard.renumber(&mut txn, 1, None).unwrap(), None);
+    assert_eq!(
+        MetaShard
+            .renumber(&mut txn, crate::shard::Leap::recovery(0), None)
+            .unwrap(),
+        None
+    );
     meta.0.write(Writes(txn.into_ops())).unwrap();
     assert!(meta.state().epoch > AHEAD && meta.state().next_replica > AHEAD);
     let moved = ReplicaPlacement {
@@ -596,7 +601,9 @@ fn a_recovery_from_an_old_copy_revives_no_ended_token() {
         admin_token: Some(token.clone()),
         active_level: 2,
     };
-    heard.renumber(&mut txn, 1, None).unwrap();
+    heard
+        .renumber(&mut txn, crate::shard::Leap::recovery(0), None)
+        .unwrap();
     let cluster: ClusterState = txn.row(&Key::Cluster(HOME)).unwrap().unwrap();
     assert_eq!((cluster.epoch, cluster.active_level), (1 + AHEAD, 2));
     assert_eq!(cluster.admin_token_hash, token.hash().as_bytes()[..]);

@@ -3,7 +3,6 @@
 //! The cluster has a new id and a new admin token, so the nodes of the old one are strangers to it. It has the same secret, by which rows
 //! are found. Its meta shard begins empty, as in every new cluster.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
@@ -13,20 +12,22 @@ use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use roost_proto::storage::change_media::Step;
 use roost_proto::storage::command::Command;
-use roost_proto::storage::{self, ChangeMedia, FileCopy, ListedFile, Plan, outcome};
+use roost_proto::storage::{self, ChangeMedia, Contents, FileCopy, ListedFile, Plan, outcome};
 use roost_proto::v1::Restoration;
 use rustix::fs::Mode;
 
 use super::{admin_token, identity, local, rebuild};
+use crate::admin_log::{Action, AdminLog, Line, Position};
 use crate::auth::{AdminToken, ClusterSecret};
-use crate::backup::{Backup, repeat};
+use crate::backup::Backup;
+use crate::backup::replay::Replay;
 use crate::blobs::{BlobId, Blobs};
 use crate::config::Config;
 use crate::context::system_wall_clock;
 use crate::media::Bucket;
 use crate::raft::{Import, View};
 use crate::replica::{self, reader};
-use crate::shard::{Machine as _, Txn, UserShard};
+use crate::shard::{Leap, Machine as _, SKIPPED_MAX, Txn, UserShard};
 use crate::storage::keys::Key;
 use crate::storage::{Batch, Store};
 use crate::types::{NodeId, ReplicaId, ShardId};
@@ -41,17 +42,18 @@ const OPEN_FILES_MAX: usize = 512;
 /// Files of users that are written at the same time.
 const FILES_AT_ONCE: usize = 4;
 
-/// What a restoration has done.
+/// Maximum number of restores that a cluster reports to its clients.
+const RESTORES_MAX: usize = 16;
+
+/// The result of a restore.
 #[derive(Debug, Default)]
 pub struct Restored {
-    /// See [`Backup::next_restoration`].
-    pub number: u32,
+    /// The id of the new cluster.
+    pub cluster_id: String,
     /// Accounts of all shards.
     pub accounts: u64,
     /// Entries in all queues.
     pub entries: u64,
-    /// The origins of the list's lines that were carried out. The others name what the backup does not have.
-    pub repeated: BTreeSet<String>,
 }
 
 /// Refuses a data directory whose restoration has ended early.
@@ -64,17 +66,17 @@ pub(super) fn check_is_over(data_dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Restores a backup into the data directory of these settings, and repeats what the list says. For `after`, see
-/// [`Backup::next_restoration`]. With `may_lack_files`, files of users that are damaged or missing are left out.
+/// Restores a backup into the data directory of these settings, and replays later changes. With
+/// `may_lack_files`, files of users that are damaged or missing are left out.
 ///
 /// # Errors
 /// Before anything is written: the directory is not empty, the backup does not fit this program or these settings, or it is damaged.
-/// Afterwards: errors of the disk, the bucket and the backup's place. No node starts with the directory then.
+/// Afterwards: errors of the disk, the bucket and the repository. No node starts with the directory
+/// then.
 pub async fn restore(
     config: &Config,
     backup: &mut Backup<'_>,
-    list: &repeat::List,
-    after: Option<u32>,
+    replay: &mut Replay,
     may_lack_files: bool,
 ) -> Result<Restored> {
     let bucket = check(config, backup)?;
@@ -88,13 +90,28 @@ pub async fn restore(
             "nothing is restored, because {files} files of users are lost; see --without-lost-files"
         )));
     }
-    let restorations = backup
-        .next_restoration(after, system_wall_clock()())
-        .await?;
-    let mut restored = Restored {
-        number: restorations.last().map_or(0, |last| last.number),
-        ..Restored::default()
-    };
+    let written = write(config, backup, replay, bucket).await;
+    written.with_context(|| {
+        let directory = config.data_dir.display();
+        format!(
+            "the restore into {directory} is incomplete; fix the cause, empty it, and restore again"
+        )
+    })
+}
+
+/// Writes the data directory from a backup that has been verified.
+async fn write(
+    config: &Config,
+    backup: &Backup<'_>,
+    replay: &mut Replay,
+    bucket: Option<Bucket>,
+) -> Result<Restored> {
+    let id = rand::random();
+    let restores = restores(config, &backup.contents, id);
+    backup
+        .repository
+        .progress
+        .start("restoring", Some(backup.bytes()));
 
     let directory = &config.data_dir;
     rustix::process::umask(Mode::from_raw_mode(0o077));
@@ -104,10 +121,14 @@ pub async fn restore(
     let (store, _) = rebuild::open(config, OPEN_FILES_MAX)?;
     let token = AdminToken::from_random(rand::random());
     let node = identity::of_store(&*store, None)?.id;
-    let plan = plan(config, backup, node, &token, restorations)?;
+    let plan = plan(config, backup, node, &token, restores)?;
+    let mut restored = Restored {
+        cluster_id: plan.cluster_id.clone(),
+        ..Restored::default()
+    };
     for shard in 0..plan.shards {
-        let shard = NewShard::import(backup, &store, &plan, shard, restored.number).await?;
-        shard.catch_up(config, backup, list, &mut restored)?;
+        let shard = NewShard::import(backup, &store, &plan, shard, Leap::restore(id)).await?;
+        shard.catch_up(config, backup, replay, &mut restored)?;
     }
     let bucket = bucket.map(|bucket| bucket.of_cluster(&plan.cluster_id));
     restore_files(backup, Arc::new(super::blobs(config)), bucket.as_ref()).await?;
@@ -155,6 +176,23 @@ fn is_empty(directory: &Path) -> io::Result<bool> {
     }
 }
 
+/// Returns the restores of the new cluster, oldest first.
+fn restores(config: &Config, contents: &Contents, id: u64) -> Vec<Restoration> {
+    let now_ms = system_wall_clock()();
+    // A time in the future is from a wrong clock. Clients then resend all that they still can.
+    let backup_ms = match contents.time_ms {
+        time_ms if time_ms <= now_ms => time_ms,
+        _ => now_ms.saturating_sub(config.queue.dedup_window_ms),
+    };
+    let mut all = contents.restorations.clone();
+    all.push(Restoration {
+        id,
+        backup_ms,
+        restored_ms: now_ms,
+    });
+    all.split_off(all.len().saturating_sub(RESTORES_MAX))
+}
+
 fn plan(
     config: &Config,
     backup: &Backup<'_>,
@@ -187,6 +225,10 @@ fn replica_of(plan: &Plan, shard: ShardId) -> Result<ReplicaId> {
 struct NewShard {
     machine: UserShard,
     view: View,
+    /// The end of the shard's log in the backup.
+    end: Position,
+    /// The start of its log in the new cluster.
+    start: Position,
 }
 
 impl NewShard {
@@ -195,7 +237,7 @@ impl NewShard {
         store: &Arc<dyn Store>,
         plan: &Plan,
         shard: u32,
-        leaps: u32,
+        leap: Leap,
     ) -> Result<Self> {
         let machine = UserShard {
             shard: ShardId(shard),
@@ -208,17 +250,33 @@ impl NewShard {
         while let Some(chunk) = chunks.next().await? {
             import.accept(chunk)?;
         }
-        let view = import.finish(NodeId::parse(&plan.nodes[0].id)?, &machine, leaps)?;
-        Ok(Self { machine, view })
+        let node = NodeId::parse(&plan.nodes[0].id)?;
+        let (view, (term, index)) = import.finish(node, &machine, leap)?;
+        ensure!(
+            reader(&view).applied()?.skipped_numbers <= SKIPPED_MAX,
+            "this cluster has been restored too often: its sequence numbers are exhausted"
+        );
+        let position = |cluster: &str, term| Position {
+            cluster: cluster.to_owned(),
+            shard,
+            term,
+            index,
+        };
+        Ok(Self {
+            machine,
+            view,
+            end: position(&backup.contents.cluster_id, term),
+            start: position(&plan.cluster_id, term + leap.distance),
+        })
     }
 
-    /// Deletes the rows of files that the backup lacks, and repeats the list. This happens before the node runs, so that a removed device
-    /// never gets in again.
+    /// Deletes the rows of files that the backup lacks, and replays later changes. This happens
+    /// before the node runs, so that a removed device never gets in again.
     fn catch_up(
         &self,
         config: &Config,
         backup: &Backup<'_>,
-        list: &repeat::List,
+        replay: &mut Replay,
         restored: &mut Restored,
     ) -> Result<()> {
         let files = backup.contents.files.iter();
@@ -233,10 +291,20 @@ impl NewShard {
             };
             self.apply(config, Command::ChangeMedia(forget))?;
         }
-        for (origin, command) in list.commands(&reader(&self.view), &self.machine.secret)? {
-            if self.apply(config, command)? {
-                restored.repeated.insert(origin.to_owned());
-            }
+        let apply = |command| self.apply(config, command);
+        let applied = replay.run(&reader(&self.view), &self.end, &self.machine.secret, apply)?;
+        // The new cluster may be lost before its first backup, and the old logs may be gone by
+        // then. Blocks are left out, because they name a phone number.
+        let log = AdminLog::new(&config.data_dir);
+        for line in applied
+            .into_iter()
+            .filter(|line| line.command != Action::Block)
+        {
+            let line = Line {
+                replayed_at: Some(self.start.clone()),
+                ..line
+            };
+            log.append(&line).context("cannot write admin.log")?;
         }
         let sums = reader(&self.view).applied()?;
         restored.accounts += sums.accounts;

@@ -18,8 +18,7 @@ use super::log::{self, LogStore};
 use super::snapshot::{self, Chunk, ChunkWriter};
 use super::types::codec::decode_message;
 use super::types::{Entry, LogId, Membership, Payload, Vote};
-use crate::shard::read::Reader;
-use crate::shard::{AHEAD, Machine, Txn};
+use crate::shard::{Leap, Machine, Txn};
 use crate::storage::keys::{Key, replica_log_range, replica_state_range};
 use crate::storage::syncer::Syncer;
 use crate::storage::{Batch, Column, Error, Store};
@@ -42,6 +41,8 @@ pub struct Survivor {
     pub syncer: Arc<Syncer>,
     /// The state machine that applies batches.
     pub machine: Arc<dyn Machine>,
+    /// How far the shard's numbers advance.
+    pub leap: Leap,
 }
 
 /// Replaces a replica by its [successor](ReplicaId::successor), which leads the shard alone when it is opened. A majority of the other
@@ -70,8 +71,8 @@ impl Survivor {
         let states = States::open(self.store.clone(), self.shard, successor)?;
         let states = Arc::new(states);
         let last = self.copy(old, log, &states)?;
-        renumber(&states, &*self.machine, 1)?;
-        let term = log.vote().leader_id.term.max(last.leader_id.term) + AHEAD;
+        renumber(&states, &*self.machine, self.leap)?;
+        let term = log.vote().leader_id.term.max(last.leader_id.term) + self.leap.distance;
         let mut batch = lead_alone(&states, self.shard, self.node, last, term);
         batch.delete_range(Column::Log, replica_log_range(self.replica));
         batch.delete_range(Column::State, replica_state_range(self.replica));
@@ -144,22 +145,25 @@ impl Import {
         Ok(())
     }
 
-    /// Lets numbers continue ahead until the shard has made `leaps` in its life, and makes the replica the only member of its group.
-    /// Nothing is synced.
+    /// Advances the shard's numbers, and makes the replica the only member of its group. Returns
+    /// the state, and the term and index of the last log entry that it includes. Nothing is synced.
     ///
     /// # Errors
     /// The last chunk is missing, and errors of the store.
-    pub fn finish(self, node: NodeId, machine: &dyn Machine, leaps: u32) -> Result<View, Error> {
+    pub fn finish(
+        self,
+        node: NodeId,
+        machine: &dyn Machine,
+        leap: Leap,
+    ) -> Result<(View, (u64, u64)), Error> {
         let incomplete = || snapshot::refuse("its last chunk is missing");
         let last = self.last.ok_or_else(incomplete)?;
         let view = self.states.view();
-        let before = Reader::new(view.store().as_ref(), view.home()).applied()?;
-        let leaps = leaps.saturating_sub(before.leaps).max(1);
-        renumber(&self.states, machine, leaps)?;
-        let term = last.leader_id.term + u64::from(leaps) * AHEAD;
+        renumber(&self.states, machine, leap)?;
+        let term = last.leader_id.term + leap.distance;
         let batch = lead_alone(&self.states, self.shard, node, last, term);
         self.states.write(batch)?;
-        Ok(view)
+        Ok((view, (last.leader_id.term, last.index)))
     }
 }
 
@@ -184,12 +188,12 @@ fn lead_alone(states: &States, shard: ShardId, node: NodeId, last: LogId, term: 
     batch
 }
 
-fn renumber(states: &States, machine: &dyn Machine, leaps: u32) -> Result<(), Error> {
+fn renumber(states: &States, machine: &dyn Machine, leap: Leap) -> Result<(), Error> {
     let mut after = None;
     loop {
         let view = states.view();
         let mut txn = Txn::new(view.store().as_ref(), view.home());
-        after = machine.renumber(&mut txn, leaps, after.as_deref())?;
+        after = machine.renumber(&mut txn, leap, after.as_deref())?;
         states.write(Batch(txn.into_ops()))?;
         if after.is_none() {
             return Ok(());

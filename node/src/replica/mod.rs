@@ -290,6 +290,9 @@ impl Replica {
             shard_request::Request::ReadMajority(request) => {
                 shard_response::Response::Majority(self.read_majority(&request.without).await?)
             }
+            shard_request::Request::ReadLogPosition(_) => {
+                shard_response::Response::LogPosition(self.read_log_position().await?)
+            }
             shard_request::Request::Spend(request) => {
                 shard_response::Response::Spent(self.spend(&request)?)
             }

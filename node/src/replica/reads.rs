@@ -5,7 +5,7 @@ use std::collections::HashSet;
 
 use bytes::Bytes;
 use roost_proto::peer::{
-    Authenticate, Authenticated, Contacts, Majority, ReadContacts, SignalRequest,
+    Authenticate, Authenticated, Contacts, LogPosition, Majority, ReadContacts, SignalRequest,
 };
 use roost_proto::storage::{ClusterEpoch, ClusterState, Device, User};
 use roost_proto::v1::{self, Code, Cursor, signal};
@@ -99,6 +99,7 @@ impl Replica {
             device: device.device,
             suspect_for_ms: suspect_for_ms(&account, self.clock.now_ms()),
             newest_seq: row.next_seq - 1,
+            lost: row.lost.clone(),
         })
     }
 
@@ -163,6 +164,19 @@ impl Replica {
         Ok(Contacts {
             contacts,
             is_attached: self.delivery.is_attached(&user, DeviceId(request.device)),
+        })
+    }
+
+    /// Returns a position in the log at or after every command that has been answered.
+    pub(super) async fn read_log_position(&self) -> Result<LogPosition, Error> {
+        self.barrier.confirm().await?;
+        let end = self
+            .group
+            .log_end()
+            .map_err(|error| self.read_failed(error))?;
+        Ok(LogPosition {
+            term: end.term,
+            index: end.index,
         })
     }
 

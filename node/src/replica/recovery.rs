@@ -13,6 +13,7 @@ use super::{Error, Replicas};
 use crate::meta::Recovering;
 use crate::peer::Lane;
 use crate::raft::{self, State, Survivor};
+use crate::shard::Leap;
 use crate::types::{NodeId, ReplicaId, ShardId};
 
 /// How long another node may take to answer. If it answers, its vote still counts.
@@ -93,9 +94,12 @@ impl Replicas {
         let obstacle = self.check_majority_is_lost(&state, replica.id(), lost);
         let end = replica.group().log_end();
         let end = end.map_err(|error| replica.read_failed(error))?;
+        let obstacle = obstacle.await.err().unwrap_or_default();
+        // A former leader that has just restarted still takes itself for the leader.
+        let has_majority = state.voters == [replica.id()] || !obstacle.is_empty();
         Ok(RecoverResponse {
-            obstacle: obstacle.await.err().unwrap_or_default(),
-            leads: replica.serves(),
+            obstacle,
+            leads: replica.serves() && has_majority,
             last_term: end.term,
             last_index: end.index,
             newest_ms: end.newest_ms,
@@ -129,6 +133,7 @@ impl Replicas {
             }),
             _ => self.machine(shard),
         };
+        let earlier = heard.recoveries.iter().filter(|it| it.shard == shard.0);
         let recovered = raft::recover(Survivor {
             shard,
             replica: id,
@@ -136,6 +141,7 @@ impl Replicas {
             store: Arc::clone(&self.context.store),
             syncer: Arc::clone(&self.context.syncer),
             machine,
+            leap: Leap::recovery(earlier.count()),
         });
         let recovered = recovered.await.map_err(|error| error.to_string());
         let continues = match recovered {

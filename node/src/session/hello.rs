@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use futures::{Stream, StreamExt as _};
+use roost_proto::peer::Authenticated;
 use roost_proto::storage::{self, command, outcome};
 use roost_proto::v1::{
-    ClientFrame, Code, Cursor, Epoch, Error, Hello, Welcome, client_frame::Frame,
+    Attach, ClientFrame, Code, Cursor, Epoch, Error, Hello, Welcome, client_frame::Frame,
 };
 
 use super::receive::Purpose;
@@ -13,10 +14,14 @@ use super::{Broken, SessionSettings, WINDOW_BYTES_MAX, WINDOW_ENTRIES_MAX};
 use crate::accounts::{Accounts, Credential, Identity};
 use crate::listener::Connection;
 use crate::router::{Router, refusal};
+use crate::shard;
 
 /// A session that has sent no hello within this time ends. On every port, a connection that has made no valid request within this
 /// time is closed. It is enough for a phone with a bad connection, and strangers do not hold files for long.
 pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum number of `Attach.received_seqs` that are read.
+const RECEIVED_SEQS_MAX: usize = 32;
 
 /// An authenticated session, before it runs.
 pub(super) struct Login {
@@ -69,8 +74,13 @@ async fn welcome(
     let (identity, known) = accounts.log_in(connection, credential).await?;
     let epoch = known.epoch.unwrap_or_default();
     let committed = known.cursor.unwrap_or_default();
-    let cursor = match hello.attach.as_ref().and_then(|attach| attach.cursor) {
+    let attach = hello.attach.as_ref();
+    let shared = attach.and_then(|attach| last_shared(attach, &known));
+    let cursor = match attach.and_then(|attach| attach.cursor) {
         Some(claimed) => {
+            let claimed = shared
+                .filter(|_| is_foreign(&known, claimed.seq))
+                .unwrap_or(claimed);
             let within = settings.request_timeout;
             claim(&accounts.router, &identity, committed, claimed, within).await?
         }
@@ -94,6 +104,13 @@ async fn welcome(
         epoch: Some(epoch),
         conversation_in_flight_max: settings.conversation_in_flight_max,
         restorations: accounts.router.placement().restorations.clone(),
+        rewind_to: shared.map(|shared| {
+            if shared.seq > cursor.seq {
+                shared
+            } else {
+                cursor
+            }
+        }),
     };
     Ok(Login {
         identity,
@@ -102,6 +119,30 @@ async fn welcome(
         has_other_devices: known.has_other_devices,
         suspect_for: Duration::from_millis(known.suspect_for_ms),
     })
+}
+
+/// If a restore has discarded the client's newest entries, returns the last entry that the client
+/// is known to share with this cluster.
+fn last_shared(attach: &Attach, known: &Authenticated) -> Option<Cursor> {
+    let incarnation = known.cursor?.incarnation;
+    if attach
+        .cursor
+        .is_some_and(|cursor| cursor.incarnation != incarnation)
+    {
+        return None;
+    }
+    let received = attach.received_seqs.iter().take(RECEIVED_SEQS_MAX).copied();
+    let seqs = received.chain(attach.cursor.map(|cursor| cursor.seq));
+    let newest = seqs.clone().next()?;
+    let shared = seqs.filter(|&seq| seq <= known.newest_seq && !is_foreign(known, seq));
+    is_foreign(known, newest).then(|| Cursor {
+        incarnation,
+        seq: shared.max().unwrap_or(0),
+    })
+}
+
+fn is_foreign(known: &Authenticated, seq: u64) -> bool {
+    shard::is_foreign(&known.lost, known.newest_seq, seq)
 }
 
 /// Commits the cursor of a hello before anything is pushed. It is an acknowledgement whose answer the client may never have
@@ -141,12 +182,7 @@ async fn claim(
     }
 }
 
-fn start(
-    attach: &roost_proto::v1::Attach,
-    cursor: Cursor,
-    epoch: Epoch,
-    is_page: bool,
-) -> super::receive::Start {
+fn start(attach: &Attach, cursor: Cursor, epoch: Epoch, is_page: bool) -> super::receive::Start {
     let bounded = |purpose: u64, most: u64| {
         if purpose == 0 {
             most
@@ -163,7 +199,11 @@ fn start(
         window_entries: u32::try_from(entries).unwrap_or(u32::MAX),
         window_bytes: bounded(attach.window_bytes, WINDOW_BYTES_MAX),
         epoch,
-        client: attach.client.unwrap_or(epoch),
+        // Only another restore of the cluster can have issued a higher term than the current one.
+        client: match attach.client {
+            Some(client) if client.term > epoch.term => Epoch::default(),
+            client => client.unwrap_or(epoch),
+        },
         on_first_frame: attach.on_first_frame,
         is_page,
     }
@@ -178,6 +218,42 @@ mod tests {
     use super::*;
     use crate::testing::{SHARD, Script, answered, command_of, router};
     use crate::types::UserId;
+
+    #[test]
+    fn a_client_of_another_restore_rewinds_to_the_last_shared_entry() {
+        let (own, lower, higher) = (1 << 40, 1 << 38, 1 << 41);
+        let at = |seq| {
+            Some(Cursor {
+                incarnation: 1,
+                seq,
+            })
+        };
+        let known = Authenticated {
+            cursor: at(3),
+            lost: vec![roost_proto::v1::Range {
+                first: 11,
+                last: own,
+            }],
+            newest_seq: own + 5,
+            ..Authenticated::default()
+        };
+        let shared = |cursor, received: &[u64]| {
+            let attach = Attach {
+                cursor,
+                received_seqs: received.to_vec(),
+                ..Attach::default()
+            };
+            last_shared(&attach, &known)
+        };
+        for foreign in [lower, higher] {
+            assert_eq!(shared(at(foreign), &[]), at(0));
+            assert_eq!(shared(at(foreign), &[foreign, 7]), at(7));
+            assert_eq!(shared(at(5), &[foreign, 15]), at(15));
+        }
+        for seq in [10, 15, own, own + 5] {
+            assert_eq!(shared(at(seq), &[seq, higher]), None);
+        }
+    }
 
     /// Regression: the message directly behind a client's cursor had expired. The session began behind that message, and the
     /// client was never told of it. Found by the simulation.

@@ -380,6 +380,7 @@ impl Sends {
             urgent: send.urgent,
             about: send.about.filter(|_| is_valid),
             status_of: send.status_of,
+            last_removal: send.last_removal,
         }
     }
 }
@@ -460,8 +461,8 @@ fn refuse(id: String, to: String, error: Error) -> SendAnswer {
         id,
         to,
         status: Status::Refused.into(),
-        place: None,
         error: Some(error),
+        ..SendAnswer::default()
     }
 }
 

@@ -33,6 +33,7 @@ fn accepting_unless(
             status: Status::Accepted.into(),
             place: Some(Cursor::default()),
             error: None,
+            last_removal_seq: 0,
         });
         answered(outcome::Outcome::Send(SendOutcome {
             answers: answers.collect(),

@@ -105,6 +105,42 @@ pub(super) fn hear(
     Ok(true)
 }
 
+/// Compares a user's entry with the entry that the other person (`theirs.user`) has for the user.
+/// The other person is told to drop each subscription or request that the user's entry lacks, and
+/// their open request is asked again. Returns false if the account does not exist.
+pub(super) fn check(step: &mut Step<'_, '_>, name: &str, theirs: &Contact) -> Result<bool, Error> {
+    let peer = &theirs.user;
+    if !step.owns(name) || !UserId::is_valid(peer) {
+        return Ok(false);
+    }
+    let Some(user) = step.account(name)? else {
+        return Ok(false);
+    };
+    if account::has_blocked(step, name, &user, peer)? {
+        return Ok(true);
+    }
+    let own = contact(step, name, peer)?;
+    let mut replies = Vec::new();
+    if theirs.sees && !own.is_seen {
+        replies.push(Subscription::Unsubscribed);
+    }
+    // If the user still asks, the check in the other direction repeats the request.
+    let is_stale = theirs.is_seen && !own.sees || theirs.is_asked;
+    if is_stale && !own.asks {
+        replies.push(Subscription::Unsubscribe);
+    }
+    // Without room the entries keep differing until one of the two changes theirs.
+    outbox::say(step, name, peer, &replies)?;
+    if !theirs.asks {
+        return Ok(true);
+    }
+    let request = SubscriptionStep {
+        from: peer.clone(),
+        step: Subscription::Subscribe.into(),
+    };
+    hear(step, name, &request)
+}
+
 /// Sets what other people see of the user.
 pub(super) fn set_profile(step: &mut Step<'_, '_>, set: &SetProfile) -> Result<Outcome, Error> {
     if let Err(refused) = account::member(step, &set.user, set.by_device)? {

@@ -320,8 +320,10 @@ fn plan_check(step: &mut Step<'_, '_>, name: &str, user: &mut User) {
     }
 }
 
-/// When a device counts as idle, unless it connects before.
+/// When a device counts as idle, unless it connects before. The shard does not know whether a
+/// device was in use before `Applied.resumed_ms`, so that time does not count.
 fn idle_from_ms(step: &Step<'_, '_>, device: &Device) -> u64 {
     let seen_until_ms = (u64::from(device.seen_day) + 1) * DAY_MS;
+    let seen_until_ms = seen_until_ms.max(step.sums.resumed_ms);
     seen_until_ms.saturating_add(step.limits.device_idle_max_ms)
 }

@@ -6,7 +6,6 @@
 
 use roost_proto::storage::{FormerAccount, User};
 
-use super::lost;
 use super::step::Step;
 use crate::storage::Error;
 use crate::storage::keys::{self, Key};
@@ -38,13 +37,10 @@ pub(super) fn was_erased(step: &Step<'_, '_>, name: &str) -> Result<bool, Error>
 /// has lost may have had the numbers after those.
 pub(super) fn new_user(step: &Step<'_, '_>, name: &str) -> Result<User, Error> {
     let before = former(step, name)?.unwrap_or_default();
-    let first = lost::first_number(&step.sums);
+    let first = step.sums.skipped_numbers;
     Ok(User {
         incarnation: before.incarnation.max(first) + 1,
-        next_device: before
-            .next_device
-            .max(lost::first_device(&step.sums))
-            .max(1),
+        next_device: before.next_device.max(step.sums.skipped_devices).max(1),
         next_seq: 1,
         // Revisions do not start at 1 again, because an acknowledgement of receipts names no incarnation.
         next_revision: before.next_revision.max(first).max(1),

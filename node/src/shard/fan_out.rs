@@ -64,6 +64,7 @@ impl Writer {
         let others = members.into_iter().map(|(number, member)| Recipient {
             user: member.user,
             number,
+            joined_at: member.joined_at,
         });
         Ok(Self {
             sender,
@@ -178,7 +179,12 @@ pub(super) fn deliver(step: &mut Step<'_, '_>, message: &GroupMessage) -> Result
     let (told, place) = (change_in(envelope), envelope.place.unwrap_or_default());
     let mut answer = GroupAnswer {
         incarnation: place.incarnation,
-        place: place.seq,
+        // A check is no message, so nobody waits for its ticks.
+        place: if message.membership() == Membership::Check {
+            0
+        } else {
+            place.seq
+        },
         ..GroupAnswer::default()
     };
     let mut full = Vec::new();
@@ -193,19 +199,16 @@ pub(super) fn deliver(step: &mut Step<'_, '_>, message: &GroupMessage) -> Result
             continue;
         }
         let membership = message.membership();
-        let is_member = match membership {
-            Membership::Begins => memberships::begin(step, &member, told.as_ref())?,
-            Membership::GoesOn => memberships::goes_on(step, &member, told.as_ref())?,
-            Membership::Ends => memberships::end(step, &member)?,
-        };
-        match membership {
-            Membership::Begins if is_member => answer.joined.push(recipient.clone()),
-            _ if is_member => {}
-            Membership::Ends => continue,
-            Membership::Begins | Membership::GoesOn => {
-                answer.absent.push(recipient.clone());
-                continue;
-            }
+        let is_member = update_membership(
+            step,
+            &member,
+            recipient,
+            membership,
+            told.as_ref(),
+            &mut answer,
+        )?;
+        if !is_member || membership == Membership::Check {
+            continue;
         }
         let envelope = Envelope {
             member: recipient.number,
@@ -225,6 +228,33 @@ pub(super) fn deliver(step: &mut Step<'_, '_>, message: &GroupMessage) -> Result
         outbox::owe(step, vec![(envelope.group.clone(), answer)])?;
     }
     Ok(true)
+}
+
+/// Applies `membership` to one recipient, and adds to `answer` what the group must learn. Returns
+/// whether the message is for this recipient.
+fn update_membership(
+    step: &mut Step<'_, '_>,
+    member: &Member<'_>,
+    recipient: &Recipient,
+    membership: Membership,
+    told: Option<&GroupNotice>,
+    answer: &mut GroupAnswer,
+) -> Result<bool, Error> {
+    let joined = match membership {
+        Membership::Ends => return memberships::end(step, member),
+        Membership::Begins => memberships::begin(step, member, told)?,
+        Membership::GoesOn | Membership::Check => {
+            if memberships::goes_on(step, member, told)? {
+                return Ok(true);
+            }
+            memberships::rejoin(step, member, recipient.joined_at, told)?
+        }
+    };
+    match &joined {
+        Some(row) => answer.joined.push(memberships::recipient(member.user, row)),
+        None => answer.absent.push(recipient.clone()),
+    }
+    Ok(joined.is_some())
 }
 
 /// Adds an entry to a member's queue. False if there is no room.
@@ -296,7 +326,7 @@ fn shown_to(told: &GroupNotice, user: &str, membership: Membership) -> Bytes {
     let (mut told, user) = (told.clone(), vec![user.to_owned()]);
     match membership {
         Membership::Begins => told.added = user,
-        Membership::GoesOn => {}
+        Membership::GoesOn | Membership::Check => {}
         Membership::Ends => told.removed = user,
     }
     body(told)

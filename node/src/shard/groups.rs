@@ -13,7 +13,7 @@ use roost_proto::storage::change_group::Action;
 use roost_proto::storage::{
     ChangeGroup, GroupAnswer, GroupEdit, Joining, MemberRow, Membership, Outcome, Recipient,
 };
-use roost_proto::v1::{Code, Envelope, GroupNotice, GroupRole, Kind};
+use roost_proto::v1::{Code, Cursor, Envelope, GroupNotice, GroupRole, Kind};
 
 use super::fan_out::{self, NOT_A_MEMBER};
 use super::group_ticks::{self, MEMBERS_MAX};
@@ -172,17 +172,25 @@ pub(super) fn hear(
     }
     let user = step.txn.user(name)?.filter(|user| user.is_group);
     let Some(user) = user.filter(|user| user.incarnation == answer.incarnation) else {
+        end_unlisted(step, name, answer.incarnation, &answer.joined)?;
         return Ok(false);
     };
     let absent: Vec<u64> = answer.absent.iter().map(|member| member.number).collect();
     group_ticks::drop_recipients(step, name, &user, answer.place, &absent)?;
     let before = Roster::load(step, name, user)?;
     let mut after = before.clone();
+    let mut unlisted = Vec::new();
     for member in &answer.joined {
-        if let Some(row) = after.asked(member) {
+        let Some(row) = after.member(member) else {
+            unlisted.push(member.clone());
+            continue;
+        };
+        row.joined_at = member.joined_at;
+        if row.joining() == Joining::Asked {
             row.set_joining(Joining::Untold);
         }
     }
+    end_unlisted(step, name, answer.incarnation, &unlisted)?;
     let mut told = GroupNotice::default();
     for member in &answer.absent {
         if after.member(member).is_some() {
@@ -202,6 +210,53 @@ pub(super) fn hear(
         after.put_user(step);
     }
     Ok(true)
+}
+
+/// Asks the shards of these members to confirm their memberships.
+pub(super) fn check_members(
+    step: &mut Step<'_, '_>,
+    group: &Roster,
+    members: &[Recipient],
+) -> Result<(), Error> {
+    let told = GroupNotice {
+        group: group.name.clone(),
+        name: group.row.name.clone(),
+        ..GroupNotice::default()
+    };
+    let place = Cursor {
+        incarnation: group.user.incarnation,
+        seq: group.user.next_seq - 1,
+    };
+    let envelope = notice_at(step, place, told);
+    outbox::post(step, members, &envelope, NOTICE_TTL_MS, Membership::Check)
+}
+
+/// Ends memberships that their users' shards hold and the group does not list. Usually the user was
+/// just removed, and this changes nothing. After a recovery, the group or the removal was lost.
+fn end_unlisted(
+    step: &mut Step<'_, '_>,
+    group: &str,
+    incarnation: u64,
+    members: &[Recipient],
+) -> Result<(), Error> {
+    for member in members {
+        let told = GroupNotice {
+            group: group.to_owned(),
+            by: member.user.clone(),
+            ..GroupNotice::default()
+        };
+        let envelope = notice_at(
+            step,
+            Cursor {
+                incarnation,
+                seq: 0,
+            },
+            told,
+        );
+        let to = std::slice::from_ref(member);
+        outbox::post(step, to, &envelope, NOTICE_TTL_MS, Membership::Ends)?;
+    }
+    Ok(())
 }
 
 /// Looks after a group: tells its members who has joined, and deletes old ticks. This is the work of the group's job, which is deleted
@@ -258,6 +313,9 @@ fn store(
     };
     if !tell(step, before, after, former, told, cause)? {
         return Ok(false);
+    }
+    if !gone.is_empty() && after.user.next_seq > before.user.next_seq {
+        after.row.last_removal_seq = before.user.next_seq;
     }
     let home = step.home();
     if after.members.is_empty() {
@@ -360,11 +418,17 @@ fn tell_news(step: &mut Step<'_, '_>, group: &mut Roster) -> Result<(), Error> {
 
 /// A notice at the next place in the group.
 fn notice(step: &Step<'_, '_>, group: &mut Roster, told: GroupNotice) -> Envelope {
-    let envelope = Envelope {
+    let envelope = notice_at(step, Cursor::default(), told);
+    fan_out::placed(&group.name, &mut group.user, envelope)
+}
+
+fn notice_at(step: &Step<'_, '_>, place: Cursor, told: GroupNotice) -> Envelope {
+    Envelope {
         kind: Kind::Notice.into(),
+        group: told.group.clone(),
+        place: Some(place),
         body: fan_out::body(told),
         sent_at_ms: step.clients_now(),
         ..Envelope::default()
-    };
-    fan_out::placed(&group.name, &mut group.user, envelope)
+    }
 }

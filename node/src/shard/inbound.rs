@@ -4,7 +4,7 @@ use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{Inbound, InboundOutcome, Number, Outcome, outcome};
 
 use super::step::Step;
-use super::{contacts, copies, fan_out, group_ticks, groups, notices, receipts};
+use super::{contacts, copies, fan_out, group_ticks, groups, notices, receipts, reconcile};
 use crate::sabotage::{self, Break};
 use crate::storage::Error;
 use crate::storage::keys::Key;
@@ -30,6 +30,8 @@ pub(super) fn take(step: &mut Step<'_, '_>, inbound: &Inbound) -> Result<Outcome
             Some(Content::GroupReceipt(receipt)) => group_ticks::take(step, &item.to, receipt)?,
             Some(Content::GroupAnswer(answer)) => groups::hear(step, &item.to, answer)?,
             Some(Content::Undelivered(what)) => notices::tell_undelivered(step, &item.to, what)?,
+            Some(Content::ContactCheck(theirs)) => contacts::check(step, &item.to, theirs)?,
+            Some(Content::Recovered(shard)) => reconcile::start_with(step, *shard)?,
             None => false,
         };
         dropped += u64::from(!is_taken);

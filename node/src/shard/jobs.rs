@@ -9,7 +9,7 @@ use roost_proto::v1::Code;
 use super::refusal::{done, refused};
 use super::step::Step;
 use super::timetable::{self, expires_ms, is_external};
-use super::{devices, groups, media, sign_up, wakes, webhooks};
+use super::{devices, groups, media, reconcile, sign_up, wakes, webhooks};
 use crate::storage::Error;
 
 /// How many jobs one command does.
@@ -17,31 +17,42 @@ const RUN_STEP_JOBS_MAX: usize = 16;
 
 /// Does due jobs that change only this shard.
 pub(super) fn run(step: &mut Step<'_, '_>, run: &RunJob) -> Result<Outcome, Error> {
-    let mut count = 0;
-    let now = step.now();
-    for &id in run.jobs.iter().filter(|id| id.due_ms <= now) {
-        let Some(job) = timetable::get(step, id)? else {
-            continue;
-        };
-        if is_external(id, &job, now, |name| step.txn.user(name))? {
-            continue;
+    let (mut count, now) = (0, step.now());
+    // A job can make an external one before it useless. Repeating the command must find nothing to
+    // do.
+    loop {
+        let before = count;
+        for &id in run.jobs.iter().filter(|id| id.due_ms <= now) {
+            let Some(job) = timetable::get(step, id)? else {
+                continue;
+            };
+            if is_external(id, &job, now, |name| step.txn.user(name))? {
+                continue;
+            }
+            if count == RUN_STEP_JOBS_MAX {
+                return Ok(done(true));
+            }
+            count += 1;
+            run_one(step, id, &job)?;
         }
-        if count == RUN_STEP_JOBS_MAX {
-            return Ok(done(true));
-        }
-        count += 1;
-        timetable::remove(step, id);
-        match &job.job {
-            Some(job::Job::ForgetSignUp(user)) => sign_up::forget(step, user)?,
-            Some(job::Job::CheckDevices(user)) => devices::remove_idle(step, user)?,
-            Some(job::Job::Wake(wake)) => wakes::give_up(step, id, wake)?,
-            Some(job::Job::TendGroup(group)) => groups::tend(step, group)?,
-            Some(job::Job::EndFiles(user)) => media::end(step, user)?,
-            Some(job::Job::CallWebhook(service)) => webhooks::go_on(step, service, id, None)?,
-            Some(job::Job::SendPin(_)) | None => {}
+        if count == before {
+            return Ok(done(false));
         }
     }
-    Ok(done(false))
+}
+
+fn run_one(step: &mut Step<'_, '_>, id: JobId, job: &Job) -> Result<(), Error> {
+    timetable::remove(step, id);
+    match &job.job {
+        Some(job::Job::ForgetSignUp(user)) => sign_up::forget(step, user),
+        Some(job::Job::CheckDevices(user)) => devices::remove_idle(step, user),
+        Some(job::Job::Wake(wake)) => wakes::give_up(step, id, wake),
+        Some(job::Job::TendGroup(group)) => groups::tend(step, group),
+        Some(job::Job::EndFiles(user)) => media::end(step, user),
+        Some(job::Job::CallWebhook(service)) => webhooks::go_on(step, service, id, None),
+        Some(job::Job::Reconcile(scan)) => reconcile::run(step, id, scan),
+        Some(job::Job::SendPin(_)) | None => Ok(()),
+    }
 }
 
 /// Deletes an external job that is done, or plans its next attempt, unless the job expires before it.

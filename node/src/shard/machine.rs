@@ -4,6 +4,7 @@ use roost_proto::storage::{Batch, Command, Outcome, command::Command as Kind};
 use roost_proto::v1::Code;
 
 use super::effects::Effects;
+use super::lost::Leap;
 use super::refusal::{done, refused};
 use super::step::Step;
 use super::txn::Txn;
@@ -25,16 +26,16 @@ pub trait Machine: Send + Sync + 'static {
     /// Only errors of the store. A refused command is an outcome, not an error.
     fn apply(&self, txn: &mut Txn<'_>, batch: &Batch) -> Result<BatchOutcome, Error>;
 
-    /// Lets numbers that others remember continue `leaps` times [`AHEAD`](super::AHEAD), before the state is served after a recovery or a
-    /// restoration. It begins after the user `after`, ends after a bounded number of rows, and returns where the next call continues;
-    /// `None` at the end.
+    /// Advances the numbers that others remember, before the state is served after a recovery or a
+    /// restore. Starts after the user `after`, stops after a bounded number of rows, and returns
+    /// where the next call continues; `None` at the end.
     ///
     /// # Errors
     /// Errors of the store, and damage to a row.
     fn renumber(
         &self,
         txn: &mut Txn<'_>,
-        leaps: u32,
+        leap: Leap,
         after: Option<&str>,
     ) -> Result<Option<String>, Error>;
 
@@ -79,10 +80,10 @@ impl Machine for UserShard {
     fn renumber(
         &self,
         txn: &mut Txn<'_>,
-        leaps: u32,
+        leap: Leap,
         after: Option<&str>,
     ) -> Result<Option<String>, Error> {
-        renumber::step(txn, self.shards, leaps, after)
+        renumber::step(txn, self.shards, leap, after)
     }
 }
 

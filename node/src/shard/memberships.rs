@@ -9,7 +9,7 @@ use roost_proto::storage::{AccountRow, GroupAnswer, MembershipRow, Number, Recip
 use roost_proto::v1::{Contact, Cursor, GroupNotice};
 
 use super::step::Step;
-use super::{account, outbox};
+use super::{account, lost, outbox};
 use crate::limits::Bound;
 use crate::storage::keys::{self, Key};
 use crate::storage::{Column, Error, value};
@@ -51,40 +51,22 @@ impl Member<'_> {
 }
 
 /// Makes a user a member of a group, unless there is no such account, or it does not want that.
+/// Returns the membership.
 pub(super) fn begin(
     step: &mut Step<'_, '_>,
     member: &Member<'_>,
     told: Option<&GroupNotice>,
-) -> Result<bool, Error> {
-    let name = member.user;
-    let Some(told) = told else {
-        return Ok(false);
+) -> Result<Option<MembershipRow>, Error> {
+    let (Some(told), Some(user)) = (told, step.account(member.user)?) else {
+        return Ok(None);
     };
-    let Some(user) = step.account(name)? else {
-        return Ok(false);
-    };
-    if member.row(step)?.is_some() {
-        return Ok(true);
+    if let Some(row) = member.row(step)? {
+        return Ok(Some(row));
     }
-    if account::has_blocked(step, name, &user, &told.by)? {
-        return Ok(false);
+    if account::has_blocked(step, member.user, &user, &told.by)? {
+        return Ok(None);
     }
-    // Under another number the user was a member of a group that the cluster has lost.
-    if let Some(former) = step.txn.row(&member.key(step))? {
-        remove(step, member, &former)?;
-    }
-    let Some(row) = count_in(step, name, &told.by)? else {
-        return Ok(false);
-    };
-    let row = MembershipRow {
-        name: told.name.clone(),
-        number: member.number,
-        incarnation: member.place.incarnation,
-        read_seq: member.place.seq,
-        ..row
-    };
-    step.txn.put_row(&member.key(step), &row);
-    Ok(true)
+    insert(step, member, &user, told, member.place.seq)
 }
 
 /// Whether a user is a member. A notice brings the group's name.
@@ -105,6 +87,37 @@ pub(super) fn goes_on(
     Ok(true)
 }
 
+/// Creates a membership again that a recovery of this shard has lost, and returns it.
+///
+/// Returns `None` if this shard's state includes `joined_at`. The membership has then ended, and it
+/// is the group's shard that has lost the removal.
+pub(super) fn rejoin(
+    step: &mut Step<'_, '_>,
+    member: &Member<'_>,
+    joined_at: Option<Cursor>,
+    told: Option<&GroupNotice>,
+) -> Result<Option<MembershipRow>, Error> {
+    let (Some(joined_at), Some(user)) = (joined_at, step.account(member.user)?) else {
+        return Ok(None);
+    };
+    if joined_at.incarnation != user.incarnation || !lost::contains(&user, joined_at) {
+        return Ok(None);
+    }
+    // The user has accepted the inviter before. Without a notice, the reconciliation sets the name.
+    let told = GroupNotice {
+        name: told.map(|told| told.name.clone()).unwrap_or_default(),
+        by: member.user.to_owned(),
+        ..GroupNotice::default()
+    };
+    insert(
+        step,
+        member,
+        &user,
+        &told,
+        member.place.seq.saturating_sub(1),
+    )
+}
+
 /// Ends the membership of a user. False if the user was no member.
 pub(super) fn end(step: &mut Step<'_, '_>, member: &Member<'_>) -> Result<bool, Error> {
     let row = member.row(step)?;
@@ -116,26 +129,68 @@ pub(super) fn end(step: &mut Step<'_, '_>, member: &Member<'_>) -> Result<bool, 
 
 /// Tells all groups of a user that its account ends. The rows are deleted with the account.
 pub(super) fn leave_all(step: &mut Step<'_, '_>, name: &str) -> Result<(), Error> {
-    let mut left = Vec::new();
-    for row in step.txn.scan(keys::memberships_of(step.home(), name)) {
-        let (key, bytes) = row?;
-        let Key::Membership(_, _, group) = Key::decode(Column::State, &key)? else {
-            continue;
-        };
-        let row: MembershipRow = value::decode("membership", &key, bytes)?;
+    let left = all(step, name)?.into_iter().map(|(group, row)| {
         let answer = GroupAnswer {
             incarnation: row.incarnation,
-            absent: vec![Recipient {
-                user: name.to_owned(),
-                number: row.number,
-            }],
+            absent: vec![recipient(name, &row)],
             ..GroupAnswer::default()
         };
-        left.push((group.to_owned(), Content::GroupAnswer(answer)));
-    }
-    let has_room = outbox::owe(step, left)?;
+        (group, Content::GroupAnswer(answer))
+    });
+    let has_room = outbox::owe(step, left.collect())?;
     debug_assert!(has_room, "answers to groups always have room");
     Ok(())
+}
+
+/// Returns all memberships of a user, each with the address of its group.
+pub(super) fn all(step: &Step<'_, '_>, name: &str) -> Result<Vec<(String, MembershipRow)>, Error> {
+    let mut memberships = Vec::new();
+    for row in step.txn.scan(keys::memberships_of(step.home(), name)) {
+        let (key, bytes) = row?;
+        if let Key::Membership(_, _, group) = Key::decode(Column::State, &key)? {
+            memberships.push((group.to_owned(), value::decode("membership", &key, bytes)?));
+        }
+    }
+    Ok(memberships)
+}
+
+/// Returns a member as the answers to its group name it.
+pub(super) fn recipient(name: &str, row: &MembershipRow) -> Recipient {
+    Recipient {
+        user: name.to_owned(),
+        number: row.number,
+        joined_at: row.joined_at,
+    }
+}
+
+/// Stores a new membership and returns it. Returns `None` if the user has no room for it.
+fn insert(
+    step: &mut Step<'_, '_>,
+    member: &Member<'_>,
+    user: &User,
+    told: &GroupNotice,
+    read_seq: u64,
+) -> Result<Option<MembershipRow>, Error> {
+    // Under another number the user was a member of a group that the cluster has lost.
+    if let Some(former) = step.txn.row(&member.key(step))? {
+        remove(step, member, &former)?;
+    }
+    let Some(row) = count_in(step, member.user, &told.by)? else {
+        return Ok(None);
+    };
+    let row = MembershipRow {
+        name: told.name.clone(),
+        number: member.number,
+        incarnation: member.place.incarnation,
+        read_seq,
+        joined_at: Some(Cursor {
+            incarnation: user.incarnation,
+            seq: user.next_seq,
+        }),
+        ..row
+    };
+    step.txn.put_row(&member.key(step), &row);
+    Ok(Some(row))
 }
 
 /// Counts one more group for a user, to which `by` has added it. `None` if there is no room.

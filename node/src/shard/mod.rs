@@ -108,6 +108,8 @@ mod app_users;
 mod services;
 // Requests for PINs, and the registration of a phone number.
 mod sign_up;
+// Compares facts that two shards hold, after a recovery or a restore.
+mod reconcile;
 // Does jobs of the timetable.
 mod jobs;
 // Tells a user's other devices what one of them has sent and read.
@@ -136,12 +138,11 @@ pub use effects::{Effects, SenderFill, UserFill};
 pub use groups::NAMES_MAX;
 pub use known::KnownRows;
 pub use lookups::suspect_for_ms;
-pub use lost::{AHEAD, LEAPS_MAX};
+pub use lost::{AHEAD, DROPPED_SEQ, Leap, SKIPPED_MAX, is_foreign};
 pub use machine::{BatchOutcome, Machine, UserShard};
 pub use published::{DEVICE_NAMES, DEVICE_NOTES, ITEMS_MAX, TOPIC_DEFAULT, TOPIC_PRIVATE};
 pub(crate) use refusal::{done, refused};
 pub use roster::shown_member;
-pub use senders::DROPPED_SEQ;
 pub use step::clients_behind_ms;
 pub(crate) use step::level_after;
 pub use timetable::{PIN_VALID_MS, expires_ms, is_external};

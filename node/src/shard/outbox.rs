@@ -197,6 +197,19 @@ pub(super) fn say(
     Ok(true)
 }
 
+/// Appends an item of a reconciliation to the outbox for copies. It is in order with
+/// [`say`] and [`post`]. The caller limits the number of such rows with [`backlog`].
+pub(super) fn push(step: &mut Step<'_, '_>, shard: ShardId, item: OutboxItem) -> Result<(), Error> {
+    let head = head(step, shard.copies())?;
+    add(step, shard.copies(), head, item);
+    Ok(())
+}
+
+/// Returns the number of rows that wait for a shard, in both of its outboxes.
+pub(super) fn backlog(step: &mut Step<'_, '_>, shard: ShardId) -> Result<u64, Error> {
+    Ok(head(step, shard)?.rows + head(step, shard.copies())?.rows)
+}
+
 /// The outcome of a command whose receipts have no room in the outbox.
 pub(super) fn full() -> Outcome {
     refused(Code::Overloaded, "too many receipts wait for another shard")

@@ -37,7 +37,10 @@ pub(super) fn ack(step: &mut Step<'_, '_>, ack: &Ack) -> Result<Outcome, Error> 
     // Entries at or below `done_seq` are gone (for example expired), so every cursor counts as at least there.
     let start = user.devices[at].cursor_seq.max(user.done_seq);
     let reach = lost::rank(&user, start).saturating_add(ACK_STEP_ENTRIES_MAX);
-    let seq = wanted.seq.min(lost::at(&user, reach));
+    // A cursor of another history acknowledges nothing.
+    let is_foreign = lost::is_foreign(&user.lost, user.next_seq - 1, wanted.seq);
+    let wanted_seq = if is_foreign { 0 } else { wanted.seq };
+    let seq = wanted_seq.min(lost::at(&user, reach));
     if seq > user.devices[at].cursor_seq {
         user.devices[at].cursor_seq = seq;
         delivered::add(&mut user, start + 1, seq);
@@ -60,7 +63,7 @@ pub(super) fn ack(step: &mut Step<'_, '_>, ack: &Ack) -> Result<Outcome, Error> 
         incarnation: user.incarnation,
         seq: user.devices[at].cursor_seq.max(user.done_seq),
     };
-    let more = cursor.seq < wanted.seq;
+    let more = cursor.seq < wanted_seq;
     step.txn.put_user(&ack.user, user);
     Ok(Outcome {
         outcome: Some(outcome::Outcome::Ack(AckOutcome {

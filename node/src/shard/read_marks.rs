@@ -10,9 +10,9 @@ use roost_proto::storage::{
 use roost_proto::v1::{Code, Range, Receipt, Status};
 
 use super::effects::UserFill;
-use super::outbox;
 use super::refusal::{done, refused};
 use super::step::Step;
+use super::{lost, outbox};
 use crate::storage::Error;
 use crate::storage::keys::Key;
 use crate::types::{UserHash, UserId};
@@ -38,6 +38,9 @@ pub(super) fn read(step: &mut Step<'_, '_>, read: &Read) -> Result<Outcome, Erro
             Code::BadCursor,
             "the cursor does not belong to this queue",
         ));
+    }
+    if lost::is_foreign(&user.lost, user.next_seq - 1, up_to.seq) {
+        return Ok(done(false));
     }
     // The answer to an acknowledgement skips expired entries. So a read mark up to that answer is valid, too.
     if up_to.seq > user.devices[at].cursor_seq.max(user.done_seq) {

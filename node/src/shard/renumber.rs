@@ -1,19 +1,20 @@
-//! Lets all numbers that others remember continue far ahead, before a shard continues with an older state.
+//! Advances all numbers that others remember, before a shard continues from an older state.
 //!
-//! A shard that has lost most of its replicas for good is recovered from one that may lack the last commands. Phones, senders and other
-//! shards remember numbers that these commands gave. If one of them were given again, a phone would take a new message for one that it
-//! has, its sender would be told that it is delivered, and another shard would drop a new row. So each number continues [`AHEAD`] of
-//! where it is. Queues keep their incarnation: cursors, ticks and edits of what is left stay valid.
+//! A recovered or restored shard may lack its last commands. Devices, senders and other shards
+//! remember numbers that these commands assigned. If one were assigned again, a device would take a
+//! new message for one that it has, its sender would be told that it is delivered, and another
+//! shard would drop a new row. So each number advances by a [`Leap`]. Queues keep their
+//! incarnation: cursors, ticks and edits of what is left stay valid.
 //!
-//! A restored backup is such a state, too. One backup can be restored several times, so each restoration makes more of these leaps than all
-//! before it (`backup/read.rs`).
+//! One backup can be restored several times. Each restore leaps by a random distance, so its
+//! numbers differ from those of the others, but may be lower. [`lost::is_foreign`] recognizes them.
 //!
 //! | number | who remembers it | after a recovery |
 //! |---|---|---|
 //! | `User.next_seq`: places in a queue or group | cursors of devices; senders; queues with messages of the group | continues ahead. The gap stands in `User.lost`: devices skip it, and each later watermark names it, so that senders take the messages there for expired |
 //! | `User.next_revision`: receipts | devices | continues ahead. Devices are told that receipts up to `User.lost_revision` are missing, and ask for the status of their messages |
 //! | `User.next_device` | devices; ids and chains of messages, in all shards | continues ahead |
-//! | `User.incarnation`, and the first numbers of accounts and groups | as above | those that are created later begin ahead (`Applied.leaps`) |
+//! | `User.incarnation`, and the first numbers of accounts and groups | as above | those that are created later begin ahead (`Applied.skipped_numbers`) |
 //! | `GroupRow.next_member` | the shards of members | continues ahead. It is the upper part of a member's number; the lower part is a place in sets of [`group_ticks`](super::group_ticks) |
 //! | `OutboxHead.next_number` | `InboundMark` of the destination | continues ahead, for every destination |
 //! | `Applied.next_job` | workers that send text messages and wake devices | continues ahead |
@@ -26,11 +27,13 @@
 //! own ([`MetaShard`](crate::meta::MetaShard)).
 //!
 //! What other shards had sent to the lost replicas is lost, too, once it was deleted there: messages of groups, copies and receipts. A
-//! *delivered* receipt that waits in the outbox may be taken for an older one and dropped; the next one covers it.
+//! *delivered* receipt that waits in the outbox may be taken for an older one and dropped; the next
+//! one covers it. Facts that two shards hold are compared afterwards ([`reconcile`]).
 
 use roost_proto::storage::{Applied, GroupRow, OutboxHead, User};
 
-use super::lost::{self, AHEAD};
+use super::lost::{self, Leap};
+use super::reconcile;
 use super::txn::Txn;
 use crate::storage::keys::{self, Key};
 use crate::storage::{Column, Error, value};
@@ -43,12 +46,12 @@ const STEP_USERS_MAX: usize = 4096;
 pub(super) fn step(
     txn: &mut Txn<'_>,
     shards: u32,
-    leaps: u32,
+    leap: Leap,
     after: Option<&str>,
 ) -> Result<Option<String>, Error> {
     let home = txn.home();
     if after.is_none() {
-        shared(txn, shards, leaps)?;
+        shared(txn, shards, leap)?;
     }
     let rows = txn.scan(keys::users(home, after)).take(STEP_USERS_MAX);
     let rows: Vec<_> = rows.collect::<Result<_, _>>()?;
@@ -59,11 +62,11 @@ pub(super) fn step(
             continue;
         };
         let mut user: User = value::decode("user", &key, row)?;
-        lost::skip(&mut user, leaps);
+        lost::skip(&mut user, leap);
         txn.put_user(name, user);
         let group = Key::Group(home, name);
         if let Some(mut row) = txn.row::<GroupRow>(&group)? {
-            row.next_member += u64::from(leaps) * AHEAD;
+            row.next_member += leap.distance;
             txn.put_row(&group, &row);
         }
         last = Some(name.to_owned());
@@ -72,12 +75,15 @@ pub(super) fn step(
 }
 
 /// The numbers of the shard itself.
-fn shared(txn: &mut Txn<'_>, shards: u32, leaps: u32) -> Result<(), Error> {
-    let (home, ahead) = (txn.home(), u64::from(leaps) * AHEAD);
+fn shared(txn: &mut Txn<'_>, shards: u32, leap: Leap) -> Result<(), Error> {
+    let (home, ahead) = (txn.home(), leap.distance);
     let key = Key::Applied(home);
     let mut sums: Applied = txn.hot(&key)?.unwrap_or_default();
-    sums.leaps += leaps;
+    sums.skipped_numbers += ahead;
+    sums.skipped_devices = sums.skipped_devices.saturating_add(leap.devices());
     sums.next_job += ahead;
+    sums.resumed_ms = sums.time_ms;
+    reconcile::start_after_leap(txn, &mut sums, leap);
     txn.put_hot(&key, sums);
     let outboxes = (0..shards).map(ShardId);
     for outbox in outboxes.flat_map(|shard| [shard, shard.copies()]) {

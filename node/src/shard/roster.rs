@@ -9,7 +9,7 @@ use roost_proto::v1::{Code, GroupMember, GroupNotice, GroupRole};
 use super::fan_out::{self, NOT_A_MEMBER};
 use super::refusal::refused;
 use super::step::Step;
-use super::{erasure, group_ticks, lost};
+use super::{erasure, group_ticks};
 use crate::storage::Error;
 use crate::storage::keys::Key;
 use crate::types::{APP_GROUP, UserId};
@@ -72,7 +72,7 @@ impl Roster {
             ..erasure::new_user(step, name)?
         };
         let row = GroupRow {
-            next_member: lost::first_number(&step.sums) + 1,
+            next_member: step.sums.skipped_numbers + 1,
             ..GroupRow::default()
         };
         Ok(Self {
@@ -96,6 +96,7 @@ impl Roster {
         let recipients = members.map(|(number, member)| Recipient {
             user: member.user.clone(),
             number: *number,
+            joined_at: member.joined_at,
         });
         recipients.collect()
     }
@@ -109,12 +110,6 @@ impl Roster {
     pub(super) fn member(&mut self, member: &Recipient) -> Option<&mut MemberRow> {
         let row = self.members.get_mut(&member.number)?;
         (row.user == member.user).then_some(row)
-    }
-
-    /// As [`Roster::member`], for somebody whose shard has not answered yet.
-    pub(super) fn asked(&mut self, member: &Recipient) -> Option<&mut MemberRow> {
-        let row = self.member(member)?;
-        (row.joining() == Joining::Asked).then_some(row)
     }
 
     /// Owners may change everything, administrators everything but roles and owners. Others may leave.

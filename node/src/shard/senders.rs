@@ -7,13 +7,15 @@
 //! They are forgotten earlier if the device has sent too many messages since ([`uses`]).
 
 use roost_proto::storage::{
-    Outcome, Send, SendItem, SendOutcome, Sender, SenderUse, SentId as StoredAnswer, User, outcome,
+    GroupRow, Outcome, Send, SendItem, SendOutcome, Sender, SenderUse, SentId as StoredAnswer,
+    User, outcome,
 };
 use roost_proto::v1::{Code, Cursor, Envelope, Error as Refusal, SendAnswer, Status};
 
 use super::effects::SenderFill;
 use super::ids::PairId;
 use super::known::RowIndex;
+use super::lost::DROPPED_SEQ;
 use super::refusal::{refusal, retry_later};
 use super::room::{self, Vacancy};
 use super::step::{CLOCK_AHEAD_MAX_MS, DAY_MS, Step};
@@ -25,10 +27,6 @@ use crate::sabotage::{self, Break};
 use crate::storage::Error;
 use crate::storage::keys::Key;
 use crate::types::{UserId, check_message_id};
-
-/// The place of a message that was dropped because the recipient has blocked the sender. It is beyond every real seq, so no
-/// receipt covers it, also after the sender is unblocked. JavaScript clients can still represent it exactly.
-pub const DROPPED_SEQ: u64 = (1 << 53) - 1;
 
 /// Takes messages of one sender device to one recipient, in order.
 pub(super) fn send(step: &mut Step<'_, '_>, send: &Send) -> Result<Outcome, Error> {
@@ -44,6 +42,19 @@ pub(super) fn send(step: &mut Step<'_, '_>, send: &Send) -> Result<Outcome, Erro
         let mut pair = PairRows::load(step, send)?;
         for item in &send.items {
             answers.push(pair.take(step, item)?);
+        }
+        if pair.recipient.as_ref().is_some_and(|user| user.is_group) {
+            let group: Option<GroupRow> = step.txn.row(&Key::Group(step.home(), &send.to))?;
+            let last_removal_seq = group.map_or(0, |group| group.last_removal_seq);
+            let is_accepted = |it: &&mut SendAnswer| {
+                matches!(
+                    it.status(),
+                    Status::Accepted | Status::Delivered | Status::Read
+                )
+            };
+            for answer in answers.iter_mut().filter(is_accepted) {
+                answer.last_removal_seq = last_removal_seq;
+            }
         }
         fan_out_us = pair.writer.as_ref().map_or(0, |writer| writer.cost_us);
         pair.store(step);
@@ -271,6 +282,11 @@ impl<'a> PairRows<'a> {
         let Some(user) = self.recipient.as_ref().filter(|user| !user.removed) else {
             return Ok(Err(refusal(Code::NotFound, "no such user")));
         };
+        let removal = item.last_removal.as_deref();
+        if user.is_group && removal.is_some_and(|&removal| lost::contains(user, removal)) {
+            let why = "a restore has brought back a member who was removed before this message";
+            return Ok(Err(refusal(Code::Forbidden, why)));
+        }
         let is_dropped = account::has_blocked(step, self.to, user, self.from)?;
         let place = Cursor {
             incarnation: user.incarnation,
@@ -439,6 +455,7 @@ fn answer(item: &SendItem, to: &str, status: Status, row: StoredAnswer) -> SendA
         status: status.into(),
         place: row.place,
         error: row.error,
+        last_removal_seq: 0,
     }
 }
 

@@ -26,7 +26,7 @@ pub(super) struct Step<'t, 's> {
     pub(super) sums: Applied,
     /// All effects but those in the sets below.
     pub(super) effects: Effects,
-    shard: ShardId,
+    pub(super) shard: ShardId,
     pub(super) shards: u32,
     pub(super) secret: &'t ClusterSecret,
     woken: BTreeSet<String>,
@@ -44,6 +44,11 @@ impl<'t, 's> Step<'t, 's> {
     ) -> Result<Self, Error> {
         let mut sums: Applied = txn.hot(&Key::Applied(txn.home()))?.unwrap_or_default();
         let limits = batch.limits.unwrap_or_default();
+        // A leader proposes a batch at least every ten minutes, so a day without one is an outage,
+        // the age of a restored backup, or a clock that has jumped.
+        if batch.time_ms.saturating_sub(sums.time_ms) > DAY_MS {
+            sums.resumed_ms = batch.time_ms;
+        }
         sums.time_ms = sums.time_ms.max(batch.time_ms);
         sums.ahead_ms = batch.ahead_ms;
         sums.level = level_after(&sums, batch)?;

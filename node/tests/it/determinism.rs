@@ -61,11 +61,11 @@ fn two_processes_make_the_same_bytes_of_a_log() {
     }
 }
 
-/// Goal: the logs test all commands. Method: each kind is accepted in one of ten logs at least.
+/// Goal: the logs test all commands. Method: each kind is accepted in at least one of 30 logs.
 #[test]
 fn commands_of_every_kind_are_accepted() {
     let mut left = commands::kinds();
-    for log in (0..10).map(log) {
+    for log in (0..30).map(log) {
         let accepted = [
             apply(&commands::machine(), &log).1,
             apply(&MetaShard, &log).1,

@@ -482,7 +482,7 @@ async function deviceOrKey(rows: Writer, user: string, removed?: Account): Promi
 
 /** The next device of this store has its own place in the queue. */
 async function forgetDevice(rows: Writer): Promise<void> {
-  for (const name of ['cursor', 'sinceMs']) rows.delete('values', name)
+  for (const name of ['cursor', 'beforeJumps', 'sinceMs']) rows.delete('values', name)
   await giveUpSent(rows)
 }
 

@@ -107,10 +107,11 @@ export class Link {
     const { account, store, tell, lost, connect } = this.#options
     if (!this.#hasClaimed) await this.#claim()
     const cursor = await store.read((rows) => value(rows, 'cursor'))
+    const beforeJumps = await store.read((rows) => value(rows, 'beforeJumps'))
     if (lost.aborted) return undefined
     this.#connection = new Connection(connect(`${this.#nodes[0]?.replace(/^http/, 'ws')}/session`), {
       store: { read: (work) => store.read(work), write: (work) => this.#write(work) },
-      login: { ...account, cursor, epoch: this.#epoch },
+      login: { ...account, cursor, beforeJumps, epoch: this.#epoch },
       tell,
       onOpened: (welcome) => this.#opened(welcome),
       onFiles: () => void this.#files.wake(),

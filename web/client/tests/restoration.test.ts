@@ -5,7 +5,7 @@ import { test as nodeTest, type TestContext } from 'node:test'
 import { create, fromBinary, type MessageInitShape, toBinary } from '@bufbuild/protobuf'
 import type { Roost } from '../src/client.js'
 import { textOf } from '../src/core/body.js'
-import { ROOST_CHAT, type Store } from '../src/core/store.js'
+import { ROOST_CHAT, type Store, value } from '../src/core/store.js'
 import { type ClientFrame, Code, type EnvelopeSchema, FileSchema, Kind, type ReceiptSchema, Relation, type Send, Status } from '../src/gen/roost/v1/messaging_pb.js'
 import { account, BOB, place, Server, signedUp, type Socket, until } from './server.js'
 
@@ -21,19 +21,20 @@ const said = ({ body, about }: Send) => `${new TextDecoder().decode(body)}${abou
 class Scene {
   socket!: Socket
   roost!: Roost
+  rewindTo?: ReturnType<typeof place>
   readonly server = new Server()
 
   constructor(readonly store: Store) {}
 
-  /** Ends the session, and welcomes the next one with the restorations of these numbers. */
+  /** Ends the session, and welcomes the next one with the restores of these ids. */
   async connect(nowMs: bigint, ...numbers: number[]): Promise<void> {
     if (this.socket) {
       this.socket.onerror?.()
       await until(this.roost, () => this.roost.connection.is === 'offline')
       this.roost.check()
     }
-    const restorations = numbers.map((number) => ({ number, backupMs: BACKUP_MS, restoredMs: BACKUP_MS + 1n }))
-    this.socket = await this.server.welcome(nowMs, { restorations, dedupWindowMs: WINDOW_MS, bodyBytesMax: 1_000 })
+    const restorations = numbers.map((number) => ({ id: BigInt(number), backupMs: BACKUP_MS, restoredMs: BACKUP_MS + 1n }))
+    this.socket = await this.server.welcome(nowMs, { restorations, rewindTo: this.rewindTo, dedupWindowMs: WINDOW_MS, bodyBytesMax: 1_000 })
   }
 
   async next(is: ClientFrame['frame']['case']): Promise<ClientFrame['frame']> {
@@ -125,6 +126,39 @@ test('what was accepted since the backup is sent again, in order, until it is an
   assert.deepEqual(await scene.sends(), [])
   await scene.connect(BACKUP_MS + 30n, 7, 9)
   assert.deepEqual((await scene.sends()).map(said), ['margin', 'read', 'waits', 'new'])
+})
+
+test('after a second restore with lower seqs, entries arrive and old watermarks cover no new message', async (scene) => {
+  const [first, second] = [8n * LEAP, 4n * LEAP]
+  await scene.push(1n, 'shared')
+  await scene.connect(BACKUP_MS + 10n, 1)
+  await scene.push(first, 'first history')
+  await scene.roost.send(BOB, 'delivered')
+  for (const send of await scene.sends()) scene.answer(send, first)
+  scene.receipt(Status.DELIVERED, { upToSeq: first })
+  await scene.sends()
+
+  scene.rewindTo = place(1n)
+  await scene.connect(BACKUP_MS + 20n, 2)
+  for (const send of await scene.sends()) scene.answer(send, second)
+  await scene.push(second, 'second history')
+  await scene.roost.send(BOB, 'new')
+  for (const send of await scene.sends()) scene.answer(send, second + 1n)
+  await scene.sends()
+  assert.deepEqual(await scene.shown(), ['shared', 'first history', 'delivered delivered', 'second history', 'new accepted'])
+  assert.deepEqual(await scene.store.read((rows) => value(rows, 'beforeJumps')), [1, Number(first), 1])
+})
+
+test('a resent group message names the last removal before it, and expires if that is undone', async (scene) => {
+  await scene.roost.send(GROUP, 'secret')
+  const { id, to } = (await scene.next('send')).value as Send
+  scene.socket.say({ case: 'answer', value: { id, to, status: Status.ACCEPTED, place: place(9n), lastRemovalSeq: 8n } })
+  await scene.sends()
+  await scene.connect(BACKUP_MS + 10n, 1)
+  assert.deepEqual((await scene.sends()).map(({ lastRemoval }) => lastRemoval?.seq), [8n])
+  scene.socket.say({ case: 'answer', value: { id, to, status: Status.REFUSED, error: { code: Code.FORBIDDEN } } })
+  await scene.sends()
+  assert.deepEqual(await scene.shown(GROUP), ['secret expired'])
 })
 
 test('references wait for the new places, and no edited, deleted or removed text is sent again', async (scene) => {

@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures::{Stream, StreamExt as _};
+use roost_proto::peer::{ReadLogPosition, shard_request, shard_response};
 use roost_proto::v1::Code;
 use tonic::{Request, Response, Status};
 
-use super::{AdminService, Answered, LOG_WITHIN};
-use crate::admin_log::{self, Action, Line};
+use super::{AdminService, Answered, LOG_WITHIN, WITHIN, mismatch};
+use crate::admin_log::{self, Action, Line, Outcome, Position};
 use crate::auth;
 use crate::context::NodeContext;
 use crate::edge::status_of;
@@ -29,18 +30,26 @@ impl AdminService {
             Ok(request.into_inner())
         } else {
             if let Some(calls) = self.refusals.count() {
-                self.note(Action::Refused, None, &calls.to_string()).await;
+                // The call fails in any case, and the node's log reports the error.
+                drop(self.note(Action::Refused, None, &calls.to_string()).await);
             }
             Err(wrong_token())
         }
     }
 
-    /// Writes a command to the administrators' log. If that fails, the command is carried out all the same.
-    pub(super) async fn note(&self, command: Action, user: Option<&UserId>, name: &str) {
-        self.write_line(command, user, name, false).await;
+    /// Writes a command to the audit log. The caller must not carry it out if this fails.
+    pub(super) async fn note(
+        &self,
+        command: Action,
+        user: Option<&UserId>,
+        name: &str,
+    ) -> Result<(), Status> {
+        let written = self.write_line(command, user, name, None).await;
+        written.map_err(|why| not_logged("was not carried out", &why))
     }
 
-    /// Carries out a change of an account between two lines of the log: that it is asked for, and that it is done.
+    /// Carries out a change of an account between two lines of the audit log: the request and its
+    /// outcome. The change succeeds only if both are written.
     pub(super) async fn logged<T>(
         &self,
         command: Action,
@@ -48,13 +57,45 @@ impl AdminService {
         name: &str,
         change: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
-        self.write_line(command, Some(user), name, false).await;
-        let done = change.await?;
-        self.write_line(command, Some(user), name, true).await;
+        self.note(command, Some(user), name).await?;
+        let result = change.await;
+        let outcome = match &result {
+            Ok(_) => Outcome::Done(self.log_position(user).await?),
+            Err(status) if is_final(status) => Outcome::Rejected,
+            Err(_) => return result,
+        };
+        let written = self
+            .write_line(command, Some(user), name, Some(outcome))
+            .await;
+        let done = result?;
+        written.map_err(|why| not_logged("was carried out, but must be repeated", &why))?;
         Ok(done)
     }
 
-    async fn write_line(&self, command: Action, user: Option<&UserId>, name: &str, is_done: bool) {
+    async fn log_position(&self, user: &UserId) -> Result<Position, Status> {
+        let router = self.router()?;
+        let shard = router.shard_of(user);
+        let read = shard_request::Request::ReadLogPosition(ReadLogPosition {});
+        match router.request(shard, read, WITHIN).await {
+            Ok(shard_response::Response::LogPosition(end)) => Ok(Position {
+                cluster: router.placement().cluster_id.clone(),
+                shard: shard.0,
+                term: end.term,
+                index: end.index,
+            }),
+            Ok(_) => Err(mismatch()),
+            Err(error) => Err(status_of(&refusal::from_router(&error))),
+        }
+    }
+
+    /// Returns the reason if the line is not on the disk within [`LOG_WITHIN`].
+    async fn write_line(
+        &self,
+        command: Action,
+        user: Option<&UserId>,
+        name: &str,
+        outcome: Option<Outcome>,
+    ) -> Result<(), String> {
         let context = &self.gate.context;
         let secret = &context.placement().secret;
         let time = UNIX_EPOCH + Duration::from_millis((context.wall)());
@@ -65,15 +106,22 @@ impl AdminService {
                 admin_log::name_of(secret, user.as_str())
             }),
             name: name.to_owned(),
-            is_done,
+            outcome,
+            replayed_at: None,
         };
-        let log = Arc::clone(&self.log);
-        let written = tokio::task::spawn_blocking(move || {
-            if let Err(error) = log.append(&line) {
-                tracing::error!(%error, ?command, "a command is missing in admin.log");
-            }
-        });
-        drop(tokio::time::timeout(LOG_WITHIN, written).await);
+        let (log, writers) = (Arc::clone(&self.log), Arc::clone(&self.log_writers));
+        let written = async {
+            let permit = writers.acquire_owned().await?;
+            let append = move || (log.append(&line), permit).0;
+            anyhow::Ok(tokio::task::spawn_blocking(append).await??)
+        };
+        let why = match tokio::time::timeout(LOG_WITHIN, written).await {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "the disk does not respond".to_owned(),
+        };
+        tracing::error!(why, ?command, "cannot write admin.log");
+        Err(why)
     }
 
     /// As [`check`](Self::check), for a call with a stream as its answer.
@@ -109,6 +157,20 @@ impl Permit {
         });
         Response::new(checked.boxed())
     }
+}
+
+/// Returns whether a command has certainly not been applied.
+fn is_final(status: &Status) -> bool {
+    let error = roost_proto::status::error_in(status);
+    error.is_some_and(|error| !error.retryable && error.code() != Code::Internal)
+}
+
+fn not_logged(consequence: &str, why: &str) -> Status {
+    let message = format!(
+        "the command {consequence}: this node cannot write admin.log ({why}). Free space on its \
+         disk, or use another node"
+    );
+    status_of(&refusal::retryable(Code::Unavailable, &message, 0))
 }
 
 fn wrong_token() -> Status {

@@ -40,7 +40,6 @@ pub(super) async fn cut(router: &Router) -> Result<Cut, Error> {
     // Read afterwards, so that no state has a higher level than this one.
     let placement = router.refresh_placement(STEP_WITHIN).await;
     let placement = placement.map_err(|error| refusal::from_router(&error))?;
-    let restored = placement.restorations.last().map_or(0, |last| last.number);
     Ok(Cut {
         id,
         time_ms: held.iter().map(|it| it.time_ms).min().unwrap_or_default(),
@@ -50,7 +49,6 @@ pub(super) async fn cut(router: &Router) -> Result<Cut, Error> {
         active_level: placement.active_level,
         replication_factor: placement.copies,
         restorations: placement.restorations.clone(),
-        leaps: restored + placement.recoveries.len() as u32,
     })
 }
 
@@ -117,7 +115,9 @@ pub(super) async fn file(
     let blocks = stream::iter(numbers).then(move |number| {
         let (router, media, file) = (Arc::clone(&router), Arc::clone(&media), file.clone());
         async move {
-            let block = media.read(&file, number).await?;
+            // A final code, so that the caller can tell this from an outage of the cluster.
+            let unreadable = |error: Error| refusal::last(Code::NotDelivered, &error.message);
+            let block = media.read(&file, number).await.map_err(unreadable)?;
             router.replicas.pace().wait(block.len()).await;
             Ok(block)
         }

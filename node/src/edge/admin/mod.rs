@@ -30,7 +30,7 @@ use roost_proto::peer;
 use roost_proto::storage::service_change::Change;
 use roost_proto::storage::{self, Outcome, command, outcome};
 use roost_proto::v1::Code;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
@@ -52,8 +52,12 @@ const STATUS_WITHIN: Duration = Duration::from_secs(2);
 const PAGE: u32 = 200;
 /// Rows of an export that wait to be sent. A row may hold a message of the largest size.
 const EXPORT_ROWS_MAX: usize = 16;
-/// How long a command waits for its line in the log. An operator needs the commands most when a disk hangs.
-const LOG_WITHIN: Duration = Duration::from_millis(500);
+/// Time limit for a line to reach the audit log. After it, the command fails.
+const LOG_WITHIN: Duration = Duration::from_secs(3);
+/// Maximum number of threads that write the audit log, so that a hanging disk blocks no more.
+const LOG_WRITERS_MAX: usize = 32;
+/// Time limit for this node to read the placement after a change of the admin token.
+const REFRESH_WITHIN: Duration = Duration::from_millis(500);
 
 /// What each node has said of itself; `None` if it is silent.
 type Answers = BTreeMap<NodeId, Option<peer::StatusResponse>>;
@@ -64,6 +68,7 @@ type Answered<T> = BoxStream<'static, Result<T, Status>>;
 pub struct AdminService {
     gate: Arc<Gate>,
     log: Arc<AdminLog>,
+    log_writers: Arc<Semaphore>,
     refusals: Throttle,
 }
 
@@ -73,6 +78,7 @@ impl AdminService {
     pub fn new(gate: Arc<Gate>) -> Self {
         Self {
             log: Arc::new(AdminLog::new(&gate.context.config.data_dir)),
+            log_writers: Arc::new(Semaphore::new(LOG_WRITERS_MAX)),
             refusals: Throttle::new(),
             gate,
         }
@@ -125,21 +131,23 @@ impl Admin for AdminService {
         let user = parse_user(&request.user)?;
         check_device_name(&request.name).map_err(invalid)?;
         let key = DeviceKey::parse(&request.key).map_err(invalid)?;
-        self.note(Action::AddDevice, Some(&user), &request.name)
-            .await;
         let command = command::Command::AddDevice(storage::AddDevice {
             user: request.user,
-            name: request.name,
+            name: request.name.clone(),
             key_hash: key.hash().as_bytes().to_vec().into(),
             ..storage::AddDevice::default()
         });
-        match self.propose(&user, command).await?.outcome {
-            Some(outcome::Outcome::Device(device)) => Ok(Response::new(AddDeviceResponse {
-                device: device.device,
-                incarnation: device.incarnation,
-            })),
-            other => Err(refused(other)),
-        }
+        let add = async {
+            match self.propose(&user, command).await?.outcome {
+                Some(outcome::Outcome::Device(device)) => Ok(Response::new(AddDeviceResponse {
+                    device: device.device,
+                    incarnation: device.incarnation,
+                })),
+                other => Err(refused(other)),
+            }
+        };
+        self.logged(Action::AddDevice, &user, &request.name, add)
+            .await
     }
 
     async fn remove_device(
@@ -244,7 +252,7 @@ impl Admin for AdminService {
                     check_url(&self.gate.context.config.app, &webhook.url).map_err(invalid)?;
                     (Action::SetWebhook, "")
                 }
-                _ => (Action::SetWebhook, ""),
+                Some(Change::Webhook(_)) | None => (Action::RemoveWebhook, ""),
             };
             let changed = sessions.accounts.change_service(&user, change.clone());
             let changed = changed.map_err(|error| status_of(&error));
@@ -262,7 +270,7 @@ impl Admin for AdminService {
     ) -> Result<Response<Self::ExportAccountStream>, Status> {
         let (request, permit) = self.check_for_stream(request).await?;
         let user = parse_user(&request.user)?;
-        self.note(Action::ExportAccount, Some(&user), "").await;
+        self.note(Action::ExportAccount, Some(&user), "").await?;
         let (rows, stream) = mpsc::channel(EXPORT_ROWS_MAX);
         let router = Arc::clone(self.router()?);
         tokio::spawn(async move {
@@ -281,7 +289,7 @@ impl Admin for AdminService {
         request: Request<ListAccountsRequest>,
     ) -> Result<Response<Self::ListAccountsStream>, Status> {
         let (_, permit) = self.check_for_stream(request).await?;
-        self.note(Action::ListAccounts, None, "").await;
+        self.note(Action::ListAccounts, None, "").await?;
         let (accounts, stream) = mpsc::channel(PAGE as usize);
         let router = Arc::clone(self.router()?);
         tokio::spawn(async move {
@@ -313,7 +321,7 @@ impl Admin for AdminService {
         let is_node = nodes::named(&self.router()?.placement(), &request.node).is_ok();
         if is_node && !request.dry_run {
             let what = format!("{} {}", request.node, request.standing().as_str_name());
-            self.note(Action::SetStanding, None, &what).await;
+            self.note(Action::SetStanding, None, &what).await?;
         }
         let answer = nodes::set_standing(self.router()?, &request).await?;
         Ok(Response::new(answer))
@@ -330,7 +338,7 @@ impl Admin for AdminService {
                 None,
                 &ShardId(request.shard).to_string(),
             )
-            .await;
+            .await?;
         }
         let answer = recovery::recover(self.router()?, &request).await?;
         Ok(Response::new(answer))
@@ -346,7 +354,7 @@ impl Admin for AdminService {
         } else {
             Action::ResumeMoves
         };
-        self.note(action, None, "").await;
+        self.note(action, None, "").await?;
         let pause = command::Command::PauseMoves(storage::PauseMoves { paused });
         self.change_cluster(pause).await?;
         Ok(Response::new(PauseMovesResponse {}))
@@ -357,7 +365,7 @@ impl Admin for AdminService {
         request: Request<FinishUpgradeRequest>,
     ) -> Result<Response<FinishUpgradeResponse>, Status> {
         self.check(request).await?;
-        self.note(Action::FinishUpgrade, None, "").await;
+        self.note(Action::FinishUpgrade, None, "").await?;
         let placement = self.router()?.refresh_placement(STATUS_WITHIN).await;
         let placement = placement.map_err(|error| status_of(&refusal::from_router(&error)))?;
         let level = match placement.levels().min() {
@@ -386,13 +394,13 @@ impl Admin for AdminService {
         let router = self.router()?;
         let old_hash = router.placement().admin_token_hash.clone().into();
         self.check(request).await?;
-        self.note(Action::ChangeAdminToken, None, "").await;
+        self.note(Action::ChangeAdminToken, None, "").await?;
         let token = AdminToken::from_random(rand::random()).reveal();
         let change = storage::ChangeAdminToken { old_hash, token };
         self.change_cluster(command::Command::ChangeAdminToken(change))
             .await?;
         // Without an answer, this node learns of the change within seconds, as all others do.
-        drop(router.refresh_placement(LOG_WITHIN).await);
+        drop(router.refresh_placement(REFRESH_WITHIN).await);
         Ok(Response::new(ChangeTokenResponse {}))
     }
 
@@ -401,7 +409,7 @@ impl Admin for AdminService {
         request: Request<BeginBackupRequest>,
     ) -> Result<Response<Cut>, Status> {
         self.check(request).await?;
-        self.note(Action::Backup, None, "").await;
+        self.note(Action::Backup, None, "").await?;
         let cut = backup::cut(self.router()?).await;
         Ok(Response::new(cut.map_err(|error| status_of(&error))?))
     }

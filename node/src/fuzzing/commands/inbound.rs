@@ -30,6 +30,8 @@ impl Author<'_> {
             Content::GroupReceipt(_) => (Content::GroupReceipt(self.group_receipt()), self.group()),
             Content::GroupAnswer(_) => (Content::GroupAnswer(self.group_answer()), self.group()),
             Content::Undelivered(_) => (Content::Undelivered(self.undelivered()), to),
+            Content::ContactCheck(_) => (Content::ContactCheck(self.contact_check()), to),
+            Content::Recovered(_) => (Content::Recovered(self.mostly(0) as u32), to),
         };
         InboundItem {
             // Sometimes the last row again.
@@ -79,6 +81,17 @@ impl Author<'_> {
         }
     }
 
+    pub(super) fn contact_check(&mut self) -> v1::Contact {
+        v1::Contact {
+            user: self.person(),
+            sees: self.flag(),
+            is_seen: self.flag(),
+            asks: self.flag(),
+            is_asked: self.flag(),
+            ..v1::Contact::default()
+        }
+    }
+
     /// A message, or the notice of a change, without which no person belongs to a group.
     pub(super) fn group_message(&mut self) -> GroupMessage {
         let (from, group, to) = (self.person(), self.group(), vec![self.member()]);
@@ -106,7 +119,7 @@ impl Author<'_> {
             envelope: Some(envelope),
             to,
             expires_ms: self.now_ms + DAY_MS,
-            membership: i32::from(self.byte() % 3),
+            membership: i32::from(self.byte() % 4),
         }
     }
 

@@ -303,6 +303,7 @@ impl Author<'_> {
         Recipient {
             user: USERS[at].to_owned(),
             number: self.mostly(at as u64 + 1),
+            joined_at: self.rare(Self::cursor),
         }
     }
 

@@ -46,6 +46,7 @@ impl Author<'_> {
             urgent: self.rarely(),
             about: self.rarely().then(|| Box::new(self.reference(from))),
             status_of: self.rare(Self::cursor),
+            last_removal: self.rarely().then(|| self.cursor()).flatten().map(Box::new),
         }
     }
 

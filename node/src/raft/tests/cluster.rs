@@ -67,7 +67,7 @@ impl Machine for Counter {
     fn renumber(
         &self,
         _: &mut Txn<'_>,
-        _: u32,
+        _: crate::shard::Leap,
         _: Option<&str>,
     ) -> Result<Option<String>, crate::storage::Error> {
         Ok(None)
@@ -388,6 +388,7 @@ impl Cluster {
             syncer: Arc::new(self.syncer(store.clone())),
             store,
             machine: Arc::new(Counter),
+            leap: crate::shard::Leap::recovery(0),
         };
         recover(survivor).await.unwrap();
         self.replicas.insert(number, replica.successor());

@@ -230,10 +230,10 @@ fn idle_devices_are_removed_but_never_the_last_one() {
         let devices = shard.user("bob").devices.into_iter();
         devices.map(|device| device.name).collect::<Vec<_>>()
     };
-    shard.now_ms += 10 * DAY_MS;
+    shard.pass_days(10);
     assert_eq!(shard.done(see(2)), Ok(false));
     assert_eq!(run(&mut shard), 0);
-    shard.now_ms += 21 * DAY_MS;
+    shard.pass_days(21);
     assert_eq!(run(&mut shard), 1);
     assert_eq!(names(&shard), ["laptop"], "seen last");
     assert_eq!(shard.effects.ended.len(), 2);
@@ -243,6 +243,19 @@ fn idle_devices_are_removed_but_never_the_last_one() {
     assert_eq!(told, gone);
     shard.now_ms += 1000 * DAY_MS;
     assert_eq!(run(&mut shard), 0, "one device needs no job");
+}
+
+/// The gap is an outage, the age of a restored backup, or a jump of the clock.
+#[test]
+fn time_without_service_is_not_idle_time() {
+    let mut shard = Shard::new();
+    shard.add("bob", "laptop");
+    shard.now_ms += 35 * DAY_MS;
+    shard.run_jobs();
+    assert_eq!(shard.user("bob").devices.len(), 2);
+    shard.pass_days(31);
+    shard.run_jobs();
+    assert_eq!(shard.user("bob").devices.len(), 1);
 }
 
 #[test]

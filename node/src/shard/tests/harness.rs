@@ -7,7 +7,7 @@ use roost_proto::v1::{Code, Cursor, Error, Kind, Receipt, SendAnswer, Status};
 
 use crate::auth::ClusterSecret;
 use crate::shard::read::Reader;
-use crate::shard::{BatchOutcome, Effects, Machine, Txn, UserShard};
+use crate::shard::{BatchOutcome, Effects, Leap, Machine, Txn, UserShard};
 use crate::storage::keys::{Home, home_range};
 use crate::storage::memory::MemoryStore;
 use crate::storage::rocks::RocksStore;
@@ -172,6 +172,14 @@ impl Shard {
         assert_eq!(self.done(command::Command::OutboxTrim(trim)), Ok(false));
     }
 
+    /// Lets time pass while the shard has a leader, which proposes a batch now and then.
+    pub(crate) fn pass_days(&mut self, days: u64) {
+        for _ in 0..days {
+            self.now_ms += DAY_MS;
+            self.apply(Vec::new());
+        }
+    }
+
     /// Sweeps until nothing is left.
     pub(crate) fn sweep(&mut self) {
         while self.done(command::Command::SweepIds(SweepIds {})) == Ok(true) {}
@@ -224,12 +232,16 @@ impl Shard {
 
     /// What a recovery does.
     pub(crate) fn renumber(&mut self) {
+        self.leap(Leap::recovery(0));
+    }
+
+    pub(crate) fn leap(&mut self, leap: Leap) {
         let mut after = None;
         loop {
             let mut txn = Txn::new(&self.store, HOME);
             after = self
                 .machine
-                .renumber(&mut txn, 1, after.as_deref())
+                .renumber(&mut txn, leap, after.as_deref())
                 .unwrap();
             let writes = Writes(txn.into_ops());
             self.store.write(writes).unwrap();

@@ -12,7 +12,7 @@ const AHEAD_MS: u64 = 5 * 60 * 1000;
 
 /// How far numbers continue ahead after a recovery.
 const AHEAD: u64 = 1 << 32;
-const DEVICES_AHEAD: u32 = 1 << 16;
+const DEVICES_AHEAD: u32 = (1 << 16) + (1 << 12);
 
 #[derive(Clone, Default)]
 pub(crate) struct Model {

@@ -1,10 +1,10 @@
 //! A shard continues with an older state, while phones, senders and members of groups remember what came after it.
 
-use roost_proto::storage::{GroupEdit, SendItem, change_group::Action};
+use roost_proto::storage::{GroupEdit, Send, SendItem, change_group::Action};
 use roost_proto::v1::{Code, Cursor, Range, Status};
 
 use super::harness::*;
-use crate::shard::AHEAD;
+use crate::shard::{AHEAD, Leap};
 
 /// Asks for the status of the n-th message.
 fn question(number: u64, seq: u64) -> SendItem {
@@ -51,6 +51,80 @@ fn a_phone_gets_all_messages_that_come_after_a_recovery() {
     assert_eq!(
         shard.say("alice", "bob", question(101, last)),
         Ok(Status::Delivered)
+    );
+}
+
+/// The first restore is of an older backup than the second, so Bob's cursor is behind entries that
+/// he has never received.
+#[test]
+fn a_cursor_of_another_restore_acknowledges_nothing() {
+    for (first, second) in [(1 << 40, 1 << 41), (1 << 41, 1 << 40)] {
+        let mut shard = Shard::new();
+        let older = shard.copy();
+        fill(&mut shard, 1..=2);
+        let newer = std::mem::replace(&mut shard.store, older);
+        shard.leap(Leap::restore(first));
+        fill(&mut shard, 1..=1);
+        let cursor = shard.user("bob").next_seq - 1;
+
+        shard.store = newer;
+        shard.leap(Leap::restore(second));
+        fill(&mut shard, 3..=3);
+        assert!(matches!(
+            shard.ack("bob", 1, cursor),
+            Ok((0, false)) | Err(Code::BadCursor)
+        ));
+        assert_eq!(shard.seqs("bob").len(), 3);
+        assert_eq!(
+            shard.say("alice", "bob", question(9, cursor)),
+            Ok(Status::Expired)
+        );
+    }
+}
+
+#[test]
+fn a_resent_group_message_does_not_reach_a_member_whose_removal_is_lost() {
+    let mut shard = Shard::new();
+    shard.add("carol", "phone");
+    assert_eq!(
+        shard.done(create_group(GROUP, "alice", &["bob", "carol"])),
+        Ok(false)
+    );
+    shard.settle();
+    let backup = shard.copy();
+    let send = |shard: &mut Shard, number, last_removal: Option<Cursor>| {
+        let item = SendItem {
+            last_removal: last_removal.map(Box::new),
+            ..item(number)
+        };
+        let send = Send {
+            from: "alice".into(),
+            device: 1,
+            to: GROUP.into(),
+            items: vec![item],
+            ..Send::default()
+        };
+        shard.send(send).remove(0)
+    };
+    let before = send(&mut shard, 1, None).last_removal_seq;
+    let edit = GroupEdit {
+        remove: vec!["carol".into()],
+        ..GroupEdit::default()
+    };
+    assert_eq!(
+        shard.done(in_group(GROUP, "alice", Action::Edit(edit))),
+        Ok(false)
+    );
+    let after = send(&mut shard, 2, None).last_removal_seq;
+
+    shard.continue_from(backup);
+    assert_eq!(
+        verdict(&send(&mut shard, 1, at(before))),
+        Ok(Status::Accepted)
+    );
+    assert_eq!(
+        verdict(&send(&mut shard, 2, at(after))),
+        Err(Code::Forbidden)
     );
 }
 

@@ -132,6 +132,7 @@ impl Listener<'_> {
                 window_bytes: 0,
                 client: run.epoch,
                 on_first_frame: true,
+                received_seqs: Vec::new(),
             }),
             ..Hello::default()
         };

@@ -291,6 +291,7 @@ impl<'a> Sender<'a> {
             urgent: false,
             about: None,
             status_of: None,
+            last_removal: None,
         }
     }
 

@@ -40,6 +40,8 @@ import { sentOf } from './ticks.js'
 const NOTICED_MESSAGES_MAX = 2_000
 /** A skipped range of more seqs is the leap after a recovery or a restoration. */
 const LEAP_SEQS_MIN = 2n ** 31n
+/** Maximum number of such leaps that a device remembers. */
+const JUMPS_MAX = 16
 
 export interface Intake {
   cursor: Cursor
@@ -70,8 +72,15 @@ export async function takeEntries(rows: Writer, account: Account, frame: Entries
     chats.push(await showGap(rows, isLeap, nowMs))
   }
   const cursor = { incarnation, seq: last }
-  keep(rows, 'cursor', cursor)
+  await moveCursor(rows, before, cursor)
   return { cursor, chats, unmarked }
+}
+
+/** Stores the cursor. The server needs the seq before a jump if a restore discards the entries after it. */
+export async function moveCursor(rows: Writer, before: Cursor | undefined, cursor: Cursor): Promise<void> {
+  keep(rows, 'cursor', cursor)
+  if (!before || Math.abs(cursor.seq - before.seq) < LEAP_SEQS_MIN) return
+  keep(rows, 'beforeJumps', [before.seq, ...((await value(rows, 'beforeJumps')) ?? [])].slice(0, JUMPS_MAX))
 }
 
 /** Stores what the server knows about this user and another person. */

@@ -4,7 +4,7 @@ import { Code, Relation, type SendAnswer, Status } from '../gen/roost/v1/messagi
 import { bodyOf } from './body.js'
 import { apply, chatOf, nextOrder, putPlace, quoted, remove } from './chats.js'
 import { fromWire, type Outgoing } from './session.js'
-import { type About, type Account, type Bytes, type Content, type Message, type Queued, ROOST_CHAT, value, type Writer } from './store.js'
+import { type About, type Account, type Bytes, type Content, isGroup, type Message, type Queued, ROOST_CHAT, value, type Writer } from './store.js'
 import { advance, question, sentOf } from './ticks.js'
 
 /** What a person does in a chat. */
@@ -89,9 +89,10 @@ export async function answered(rows: Writer, { to, order, id }: Pick<Outgoing, '
   if (queued?.id !== id) return
   rows.delete('outbox', [to, order])
   if (answer.status === Status.REFUSED) return refused(rows, queued, answer.error?.code ?? Code.INTERNAL)
-  if (!queued.statusOf) rows.put('acceptances', { atMs, to, order, id, sentAtMs: queued.sentAtMs, about: queued.about })
-  const message = await rows.get('messages', [to, order])
   const place = answer.place ? fromWire(answer.place) : queued.statusOf
+  const lastRemoval = place && isGroup(to) ? { ...place, seq: Number(answer.lastRemovalSeq) } : undefined
+  if (!queued.statusOf) rows.put('acceptances', { atMs, to, order, id, sentAtMs: queued.sentAtMs, about: queued.about, lastRemoval })
+  const message = await rows.get('messages', [to, order])
   if (!message || !place) return
   const sent = await sentOf(rows, message, place, answer.status)
   rows.put('messages', { ...message, place, sent, sentAtMs: queued.sentAtMs, isInDoubt: undefined })

@@ -8,6 +8,8 @@
 import { Kind, Relation, type Welcome } from '../gen/roost/v1/messaging_pb.js'
 import { bodyOf } from './body.js'
 import { referred } from './chats.js'
+import { moveCursor } from './inbox.js'
+import { fromWire } from './session.js'
 import { type Acceptance, type Content, keep, KEYS, type Queued, type Range, type Reader, value, type Writer } from './store.js'
 
 /** Messages that were accepted this long before a backup are sent again, too, because clocks differ. */
@@ -16,12 +18,17 @@ const MARGIN_MS = 300_000
 /** Handles the restorations that are new to this device, and returns whether there are any. */
 export async function takeWelcome(rows: Writer, me: string, welcome: Welcome): Promise<boolean> {
   await forgetOld(rows, welcome)
-  const handled = (await value(rows, 'restoration')) ?? -1
-  const news = welcome.restorations.filter(({ number }) => number > handled)
-  if (news.length === 0) return false
-  keep(rows, 'restoration', Math.max(...news.map(({ number }) => number)))
+  if (welcome.rewindTo) await moveCursor(rows, await value(rows, 'cursor'), fromWire(welcome.rewindTo))
+  const known = (await value(rows, 'restores')) ?? []
+  const current = welcome.restorations.map(({ id, backupMs }) => ({ id: String(id), backupMs: Number(backupMs) }))
+  // A known restore is missing if a later one has gone back to a backup from before it.
+  const changed = [...without(current, known), ...without(known, current)]
+  if (changed.length === 0) return false
+  keep(rows, 'restores', current)
   // This is the first session with the restored cluster, so `restoredMs` is not needed: every answer so far is of the old one.
-  await repeatSince(rows, me, Math.min(...news.map(({ backupMs }) => Number(backupMs))) - MARGIN_MS)
+  await repeatSince(rows, me, Math.min(...changed.map(({ backupMs }) => backupMs)) - MARGIN_MS)
+  // New messages may get lower seqs than the old cluster's receipts cover.
+  for (const mark of await rows.scan('marks')) rows.delete('marks', KEYS.marks.map((name) => mark[name]))
   // The backup also lacks the later read marks.
   for (const chat of await rows.scan('chats')) rows.put('chats', { ...chat, isReadTo: undefined })
   return true
@@ -43,6 +50,10 @@ export async function sendable(rows: Reader, me: string, range: Range): Promise<
     else ready.push(target?.place && about ? { ...queued, about: { ...about, place: target.place } } : queued)
   }
   return ready
+}
+
+function without<Restore extends { id: string }>(restores: Restore[], others: Restore[]): Restore[] {
+  return restores.filter(({ id }) => !others.some((other) => other.id === id))
 }
 
 /** The server takes an id only within its window. A message that was sent again may then wait in this device's queue. */

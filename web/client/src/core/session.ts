@@ -49,6 +49,8 @@ export interface Outgoing {
   statusOf?: Cursor
   /** The server had accepted this message before it was restored from a backup. */
   isRepeated?: boolean
+  /** For a repeated message to a group: the last removal of a member before it was first accepted. */
+  lastRemoval?: Cursor
 }
 
 /** The device that opens the session, and what it has stored. */
@@ -57,6 +59,8 @@ export interface Login {
   device: number
   key: Uint8Array
   cursor?: Cursor
+  /** The last seq before each jump of the cursor, newest first. */
+  beforeJumps?: number[]
   /** The epoch of this client's first session. */
   epoch?: Epoch
 }
@@ -128,7 +132,8 @@ export class Session {
 
   /** The first frame of the session. */
   hello(): Effect {
-    const { user, device, key, cursor, epoch } = this.#login
+    const { user, device, key, cursor, beforeJumps = [], epoch } = this.#login
+    const receivedSeqs = cursor ? [cursor.seq, ...beforeJumps].map(BigInt) : []
     return write({
       case: 'hello',
       value: {
@@ -136,7 +141,7 @@ export class Session {
         device,
         key,
         client: 'roost-web',
-        attach: { cursor: cursor && toWire(cursor), client: epoch, onFirstFrame: true, windowBytes: WINDOW_BYTES },
+        attach: { cursor: cursor && toWire(cursor), receivedSeqs, client: epoch, onFirstFrame: true, windowBytes: WINDOW_BYTES },
       },
     })
   }
@@ -321,7 +326,8 @@ export class Session {
     this.#inFlight += 1
     if (statusOf) return write({ case: 'send', value: { id, to, statusOf: toWire(statusOf) } })
     const position = BigInt(lane.position++)
-    return write({ case: 'send', value: { id, to, kind, body, about, chain: lane.chain, position, sentAtMs: BigInt(sentAtMs) } })
+    const lastRemoval = message.lastRemoval && toWire(message.lastRemoval)
+    return write({ case: 'send', value: { id, to, kind, body, about, lastRemoval, chain: lane.chain, position, sentAtMs: BigInt(sentAtMs) } })
   }
 
   #lane(to: string): Lane {

@@ -204,7 +204,7 @@ export interface Queued extends Omit<Outgoing, 'about'> {
 }
 
 /** What this device has sent and the server has accepted, in case that the server is restored from a backup. It has no text. */
-export interface Acceptance extends Pick<Queued, 'to' | 'order' | 'id' | 'sentAtMs' | 'about'> {
+export interface Acceptance extends Pick<Queued, 'to' | 'order' | 'id' | 'sentAtMs' | 'about' | 'lastRemoval'> {
   /** When the answer came, by the server's clock. */
   atMs: number
 }
@@ -233,8 +233,10 @@ export interface Values {
   /** Keys of devices that are being added: a repeated call needs the same key. */
   joining: { user: string; key: Uint8Array }
   cursor: Cursor
-  /** The number of the last restoration that this device has handled. */
-  restoration: number
+  /** The last seq before each jump of the cursor, newest first. */
+  beforeJumps: number[]
+  /** The restores of the cluster, as of this device's last session. */
+  restores: { id: string; backupMs: number }[]
   /** Each new holder of the session draws a number. A holder that is not the newest must not write. */
   holder: number
   /** The nodes of the cluster, as URLs. */

@@ -1,0 +1,165 @@
+//! The lock that lets one command at a time change a repository.
+//!
+//! Its holder knows that every incomplete backup is left over from a failed run. In a directory it
+//! is an `flock` on the file `lock`, which needs no free space and ends with the process. In a
+//! bucket it is a lease: an object below `locks/` that the holder rewrites. A lease that another
+//! command sees unchanged for [`STALE_AFTER`] is deleted, so no clocks are compared.
+
+use std::cell::Cell;
+use std::fs::{File, TryLockError};
+use std::path::Path as FilePath;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
+use futures::TryStreamExt as _;
+use object_store::path::Path;
+use object_store::{ObjectMeta, ObjectStoreExt as _};
+use tokio::time::{Instant, sleep};
+
+use super::Repository;
+
+const FILE: &str = "lock";
+const LEASES: &str = "locks";
+
+/// Maximum time that a command waits for another one to release the repository.
+const WAIT_MAX: Duration = Duration::from_secs(15 * 60);
+
+/// Time between two attempts to take the lock.
+const RETRY: Duration = Duration::from_millis(500);
+
+/// Time between two renewals of a lease.
+const RENEW: Duration = Duration::from_secs(5);
+
+/// A lease that does not change for this long belongs to a command that has died.
+const STALE_AFTER: Duration = Duration::from_secs(60);
+
+const WAITING: &str = "waiting for another command to release the repository";
+const BUSY: &str = "another backup or prune is still using this repository; try again later";
+
+/// Proof that this command holds the lock; see [`Repository::locked`].
+#[derive(Debug, Default)]
+pub struct Lock {
+    /// When the lease was last renewed in time. `None` without a lease.
+    renewed: Cell<Option<Instant>>,
+}
+
+impl Lock {
+    /// Fails if another command may have taken the lease as stale.
+    pub(super) fn check(&self) -> Result<()> {
+        let is_held = |renewed: Instant| renewed.elapsed() < STALE_AFTER - 2 * RENEW;
+        ensure!(
+            self.renewed.get().is_none_or(is_held),
+            "the lock on the repository could not be renewed in time; run the command again"
+        );
+        Ok(())
+    }
+}
+
+impl Repository {
+    /// Runs `work` while holding the lock.
+    ///
+    /// # Errors
+    /// Another command holds the lock for more than 15 minutes, or the repository cannot be
+    /// accessed. Otherwise the error of `work`.
+    pub async fn locked<T>(&self, work: impl AsyncFnOnce(&Lock) -> Result<T>) -> Result<T> {
+        let (lock, deadline) = (Lock::default(), Instant::now() + WAIT_MAX);
+        if let Some(directory) = &self.directory {
+            let _file = self.lock_file(directory, deadline).await?;
+            return work(&lock).await;
+        }
+        let lease = Path::from(format!("{LEASES}/{:032x}", rand::random::<u128>()));
+        lock.renewed.set(self.take_lease(&lease, deadline).await?);
+        let result = tokio::select! {
+            result = work(&lock) => result,
+            never = self.renew(&lease, &lock) => match never {},
+        };
+        // A lease that cannot be deleted becomes stale.
+        drop(self.store.delete(&lease).await);
+        result
+    }
+
+    async fn lock_file(&self, directory: &FilePath, deadline: Instant) -> Result<File> {
+        let failed = || format!("cannot lock {}", directory.display());
+        let file = open_file(directory).with_context(failed)?;
+        loop {
+            match file.try_lock() {
+                Ok(()) => return Ok(file),
+                Err(TryLockError::WouldBlock) => ensure!(Instant::now() < deadline, BUSY),
+                Err(TryLockError::Error(error)) => return Err(error).with_context(failed),
+            }
+            self.progress.start(WAITING, None);
+            sleep(RETRY).await;
+        }
+    }
+
+    /// Returns when the lease was written. Returns `None` if the bucket accepts no writes and has
+    /// no other lease: a full bucket must still be pruned, and no backup can be written to it.
+    async fn take_lease(&self, lease: &Path, deadline: Instant) -> Result<Option<Instant>> {
+        loop {
+            let written = self.write_lease(lease).await;
+            let mut others = self.leases().await?;
+            others.retain(|other| other.location != *lease);
+            if others.is_empty() {
+                return Ok(written);
+            }
+            self.delete(lease.as_ref()).await?;
+            self.progress.start(WAITING, None);
+            self.wait_for_leases(others, deadline).await?;
+        }
+    }
+
+    /// Waits until all leases are released, or have become stale and are deleted.
+    async fn wait_for_leases(&self, mut leases: Vec<ObjectMeta>, deadline: Instant) -> Result<()> {
+        let mut changed = Instant::now();
+        while !leases.is_empty() && changed.elapsed() < STALE_AFTER {
+            ensure!(Instant::now() < deadline, BUSY);
+            // Random, so that two waiting commands do not collide again.
+            sleep(RETRY.mul_f64(1.0 + rand::random::<f64>())).await;
+            let current = self.leases().await?;
+            if current != leases {
+                (leases, changed) = (current, Instant::now());
+            }
+        }
+        for stale in leases {
+            self.delete(stale.location.as_ref()).await?;
+        }
+        Ok(())
+    }
+
+    async fn renew(&self, lease: &Path, lock: &Lock) -> std::convert::Infallible {
+        loop {
+            sleep(RENEW).await;
+            let written = self.write_lease(lease).await;
+            if written.is_some() && lock.check().is_ok() {
+                lock.renewed.set(written);
+            }
+        }
+    }
+
+    async fn write_lease(&self, lease: &Path) -> Option<Instant> {
+        let began = Instant::now();
+        let written = self.store.put(lease, Bytes::new().into()).await;
+        written.is_ok().then_some(began)
+    }
+
+    async fn leases(&self) -> Result<Vec<ObjectMeta>> {
+        let is_lease = |object: &ObjectMeta| {
+            let id = object.location.filename().unwrap_or_default();
+            std::future::ready(id.len() == 32 && u128::from_str_radix(id, 16).is_ok())
+        };
+        let leases = self
+            .store
+            .list(Some(&Path::from(LEASES)))
+            .try_filter(is_lease);
+        leases.try_collect().await.context("cannot list the locks")
+    }
+}
+
+/// Opens the lock file, or creates it. NFS grants exclusive locks only on writable files.
+pub(super) fn open_file(directory: &FilePath) -> std::io::Result<File> {
+    File::options()
+        .create(true)
+        .append(true)
+        .open(directory.join(FILE))
+}
