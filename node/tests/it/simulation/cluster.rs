@@ -33,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::disk::Watched;
 use super::observer::Observer;
-use super::sameness;
+use super::{agreement, sameness};
 
 /// The founding nodes. Each shard has a replica on as many nodes.
 pub(super) const NODES: usize = 3;
@@ -509,6 +509,23 @@ impl Cluster {
             }
         }
         compared
+    }
+
+    /// Returns the facts on which two shards disagree. The replicas of each shard must be equal.
+    pub(super) fn disagreements(&self) -> Vec<String> {
+        let routers: Vec<_> = (0..self.size())
+            .filter_map(|number| self.router(number))
+            .collect();
+        let view = |shard| routers.iter().find_map(|router| router.replicas.get(shard));
+        let views: Vec<_> = (0..SHARDS)
+            .map(ShardId)
+            .filter_map(view)
+            .map(|it| it.view())
+            .collect();
+        let shards = views
+            .iter()
+            .map(|view| (view.store().as_ref() as _, view.home()));
+        agreement::disagreements(&shards.collect::<Vec<_>>())
     }
 
     /// Everything on a node's disk.

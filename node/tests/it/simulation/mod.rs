@@ -3,7 +3,7 @@
 //! in memory and a disk in memory that loses unsynced writes. Users send, receive, leave and return, while nodes lose
 //! power and disks, clocks are wrong and links are cut. Others write to a group that people join and leave. In some runs a fourth
 //! node joins, and replicas move. Then the checker for real clusters checks the history, and the replicas of each shard must hold
-//! the same state.
+//! the same state. Shards must agree on the facts that two of them hold.
 //!
 //! Everything follows from the seed, including the random values that tokio and `HashMap` take from the system: each
 //! seed runs in a separate process that replaces them (`child`). One seed gives the same history, and the same bytes on
@@ -14,6 +14,7 @@
 //! `ROOST_SIMULATION_SEEDS=17` or `=100-200` runs other seeds than the usual ones.
 
 mod absent;
+mod agreement;
 mod bridge;
 pub(crate) mod child;
 mod circle;
@@ -32,6 +33,7 @@ mod long_queue;
 mod marks;
 mod observer;
 mod recorder;
+mod recovered;
 pub(crate) mod run;
 mod sameness;
 mod sender;

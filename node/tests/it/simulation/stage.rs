@@ -209,9 +209,12 @@ impl Stage {
     async fn end(&self) -> Vec<String> {
         let began = Instant::now();
         loop {
-            let lacks = self.cluster.lacks();
+            let mut lacks = self.cluster.lacks();
             let compared = self.cluster.compare();
             let same = compared.behind.is_empty() && compared.different.is_empty();
+            if lacks.is_empty() && same {
+                lacks = self.cluster.disagreements();
+            }
             if (lacks.is_empty() && same) || began.elapsed() > WHOLE_WITHIN {
                 if !lacks.is_empty() || !compared.behind.is_empty() {
                     self.complain(format!(
