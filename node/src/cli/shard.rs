@@ -5,11 +5,14 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use roost_client::{Admin, AdminError};
-use roost_proto::admin::{RecoverShardRequest, RecoverShardResponse};
+use roost_proto::admin::{RecoverShardRequest, RecoverShardResponse, Shard};
 
 use super::exit::{Exit, Failure};
 use super::server::{AdminArgs, ServerArgs};
 use crate::types::ShardId;
+
+const UNDONE: &str = "warning: a recovered shard forgets its last changes. Devices that were removed, and accounts that \
+                      were erased or suspended, may be back: repeat the last commands in admin.log of every node";
 
 /// Pause between two questions whether a shard's data is copied.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
@@ -58,7 +61,7 @@ enum Action {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Choice {
-    /// Every shard without a leader.
+    /// Every shard without a leader, or without a reachable majority.
     All,
     One(ShardId),
 }
@@ -122,6 +125,7 @@ async fn recover(
     admin: &Admin,
 ) -> Result<Exit, Failure> {
     let mut out = std::io::stdout();
+    eprintln!("{UNDONE}");
     let shards = match shard {
         Choice::One(shard) => {
             let answer = recover_one(shard, request, admin).await?;
@@ -130,7 +134,7 @@ async fn recover(
         }
         Choice::All => {
             let status = admin.status().await?;
-            let without = status.shards.iter().filter(|shard| shard.leader.is_empty());
+            let without = status.shards.iter().filter(|shard| is_down(shard));
             let mut shards: Vec<ShardId> = without.map(|shard| ShardId(shard.id)).collect();
             // The meta shard records the others' recoveries.
             shards.sort_by_key(|shard| *shard != ShardId::META);
@@ -160,6 +164,16 @@ async fn recover(
     }
 }
 
+/// Returns whether a shard cannot commit. A former leader that has just restarted reports itself as
+/// the leader for a moment, even if all other replicas are gone.
+fn is_down(shard: &Shard) -> bool {
+    let unreachable = shard
+        .replicas
+        .iter()
+        .filter(|replica| replica.role == "unreachable");
+    shard.leader.is_empty() || 2 * unreachable.count() >= shard.replicas.len()
+}
+
 /// Waits until the shard's data is copied.
 async fn recover_one(
     shard: ShardId,
@@ -183,5 +197,30 @@ fn told(shard: ShardId, answer: &RecoverShardResponse) -> String {
     match answer.loss.as_str() {
         "" => format!("shard {shard} continues with the data of {}", answer.node),
         loss => format!("shard {shard}: {loss}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use roost_proto::admin::Replica;
+
+    use super::*;
+
+    #[test]
+    fn a_leader_without_a_majority_does_not_hide_its_shard_from_a_recovery() {
+        let shard = |roles: &[&str]| {
+            let replica = |role: &&str| Replica {
+                role: (*role).to_owned(),
+                ..Replica::default()
+            };
+            Shard {
+                leader: "node".to_owned(),
+                replicas: roles.iter().map(replica).collect(),
+                ..Shard::default()
+            }
+        };
+        assert!(is_down(&shard(&["leader", "unreachable", "unreachable"])));
+        assert!(!is_down(&shard(&["leader", "follower", "unreachable"])));
+        assert!(!is_down(&shard(&["leader"])));
     }
 }
