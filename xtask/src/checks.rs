@@ -94,7 +94,7 @@ pub(crate) fn run_all(workspace: &Workspace, full: bool) -> Result<bool> {
         done.push(check("simulation", || simulation(workspace, seed)));
         done.push(check("teeth", || node_tests(workspace, TEETH, &[])));
         done.push(check("process tests", || {
-            process_tests(workspace, processes, full)
+            process_tests(workspace, processes, seed)
         }));
         done.push(check("chaos", || attacks(workspace, full)));
         if full {
@@ -121,7 +121,7 @@ fn random_seed() -> u64 {
 
 fn print_seed(seed: Option<u64>) {
     if let Some(seed) = seed {
-        println!("random seed {seed}; repeat the unit tests with {SEED_VARIABLE}={seed}");
+        println!("random seed {seed}; repeat a test with {SEED_VARIABLE}={seed}");
     }
 }
 
@@ -219,8 +219,13 @@ fn node_tests(workspace: &Workspace, names: &str, variables: &[(&str, &str)]) ->
 }
 
 /// Fails if there are no such tests, because a missing suite must not look like one that passed.
-fn process_tests(workspace: &Workspace, mut integration: Vec<String>, full: bool) -> Result<()> {
-    integration.retain(|name| fits(name, full, is_root()));
+/// Only a full run has a `seed`.
+fn process_tests(
+    workspace: &Workspace,
+    mut integration: Vec<String>,
+    seed: Option<u64>,
+) -> Result<()> {
+    integration.retain(|name| fits(name, seed.is_some(), is_root()));
     ensure_python()?;
     ensure_javascript()?;
     ensure_browser()?;
@@ -236,6 +241,7 @@ fn process_tests(workspace: &Workspace, mut integration: Vec<String>, full: bool
         "there are no tests in {PROCESS_TESTS}/tests"
     );
     let mut tests = tests(workspace);
+    tests.envs(seed.map(|seed| (SEED_VARIABLE, seed.to_string())));
     tests.env("ROOST_BIN", workspace.binaries().join("roost"));
     tests.env("ROOST_WEB", web::build(workspace)?);
     run(choose(&mut tests, &integration))

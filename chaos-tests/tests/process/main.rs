@@ -18,6 +18,7 @@ mod deletion;
 mod demo;
 mod dev;
 mod devices;
+mod disasters;
 mod encryption;
 mod erasure;
 mod examples;

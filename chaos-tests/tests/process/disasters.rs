@@ -1,0 +1,474 @@
+//! Random sequences of backups, failed backups, damage, prunes, restores and recoveries, with
+//! messages, groups and files in between.
+//!
+//! Two rules must hold throughout: the last good backup restores, and no message is reported as
+//! delivered without arriving. `PROPTEST_RNG_SEED` selects another sequence.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use futures::StreamExt as _;
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom as _, SliceRandom as _};
+use rand::{Rng as _, SeedableRng as _};
+use roost_chaos_tests::backups::Backups;
+use roost_chaos_tests::cli;
+use roost_chaos_tests::lab::{self, Lab, Setup, until, within};
+use roost_client::wire::accounts::ChangeGroupRequest;
+use roost_client::{
+    AttachOptions, Client, Credentials, File, Incoming, Options, SendOptions, Status,
+};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use crate::backups::{account, restore, upload};
+use crate::media::content;
+use crate::{ANN, BOB, CAROL, LIMIT};
+
+const FILE_BYTES: usize = 20_000;
+const RETENTION: [&str; 2] = ["--keep-last", "2"];
+
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Backup,
+    FailedBackup,
+    Damage,
+    Prune,
+    Restore,
+    Recover,
+}
+
+/// The messages that a cluster, or a backup of it, must be able to deliver to Bob.
+#[derive(Clone, Default)]
+struct Durable {
+    texts: Vec<String>,
+    files: Vec<File>,
+}
+
+/// The events that the devices have seen, each as a user and a text.
+#[derive(Default)]
+struct Seen {
+    arrived: Vec<(&'static str, String)>,
+    reported: BTreeSet<(&'static str, String)>,
+}
+
+struct Repository {
+    backups: Backups,
+    /// Every backup that was ever complete, by name.
+    contents: BTreeMap<String, Durable>,
+    /// The newest backup that was intact at the last check.
+    last_good: Option<String>,
+}
+
+struct World {
+    lab: Lab,
+    chance: StdRng,
+    repositories: Vec<Repository>,
+    /// Ann writes to Bob and to a group, which Carol joins and leaves.
+    ann: (Credentials, Arc<Client>),
+    bob: Credentials,
+    group: String,
+    /// While false, Bob's device reads nothing, so that messages wait on the server.
+    is_awake: watch::Sender<bool>,
+    seen: Arc<Mutex<Seen>>,
+    durable: Durable,
+    sent: usize,
+    tasks: JoinSet<()>,
+}
+
+#[tokio::test]
+async fn no_sequence_of_accidents_loses_the_last_backup_or_a_delivered_message() -> Result<()> {
+    let seed: u64 = std::env::var("PROPTEST_RNG_SEED").map_or(Ok(0), |seed| seed.parse())?;
+    let mut world = World::new(seed + 1).await?;
+    let mut steps = vec![Step::Recover];
+    for (step, times) in [
+        (Step::Backup, 8),
+        (Step::FailedBackup, 2),
+        (Step::Damage, 3),
+        (Step::Prune, 3),
+        (Step::Restore, 7),
+    ] {
+        steps.extend(std::iter::repeat_n(step, times));
+    }
+    steps.shuffle(&mut world.chance);
+    for (number, step) in steps.into_iter().enumerate() {
+        println!("step {number}: {step:?}");
+        let done = world.take(step).await;
+        done.with_context(|| format!("PROPTEST_RNG_SEED={seed}, step {number}: {step:?}"))?;
+    }
+    world.check_delivery().await?;
+    world.lab.forget().await
+}
+
+impl World {
+    async fn new(seed: u64) -> Result<Self> {
+        let mut lab = Lab::prepare(Setup::nodes(3).shards(2), |config| config.founders(1))?;
+        lab.restart(1).await?;
+        let mut devices = Vec::new();
+        for user in [ANN, BOB, CAROL] {
+            devices.push(lab.add_device(user, "phone").await?);
+        }
+        let options = |device| Options {
+            backoff_max: Duration::from_millis(200),
+            ..lab.anywhere(device)
+        };
+        let (seen, mut tasks) = (Arc::default(), JoinSet::new());
+        let is_awake = watch::Sender::new(true);
+        for (user, device) in [(BOB, &devices[1]), (CAROL, &devices[2])] {
+            let attach = AttachOptions {
+                window_entries: 1,
+                ..AttachOptions::default()
+            };
+            let client = Client::connect(options(device).attach(attach))?;
+            tasks.spawn(listen(
+                client,
+                user,
+                Arc::clone(&seen),
+                is_awake.subscribe(),
+            ));
+        }
+        let sender = Arc::new(Client::connect(Options {
+            watch: true,
+            ..options(&devices[0])
+        })?);
+        let group = account(&lab, &devices[0])?
+            .create_group("Team", vec![BOB.to_owned()])
+            .await?;
+        let mut repositories = Vec::new();
+        for _ in 0..2 {
+            repositories.push(Repository {
+                backups: Backups::of(&lab).await?,
+                contents: BTreeMap::new(),
+                last_good: None,
+            });
+        }
+        let mut world = Self {
+            chance: StdRng::seed_from_u64(seed),
+            repositories,
+            ann: (devices[0].clone(), sender),
+            bob: devices[1].clone(),
+            group: group.group,
+            is_awake,
+            seen,
+            durable: Durable::default(),
+            sent: 0,
+            tasks,
+            lab,
+        };
+        for at in 0..2 {
+            world.traffic().await?;
+            world.backup(at).await?;
+            world.check_repository(at, false).await?;
+        }
+        Ok(world)
+    }
+
+    async fn take(&mut self, step: Step) -> Result<()> {
+        self.traffic().await?;
+        let at = self.chance.random_range(0..self.repositories.len());
+        let backups = self.repositories[at].backups.clone();
+        match step {
+            Step::Backup => self.backup(at).await?,
+            Step::FailedBackup => kill_a_backup(&backups).await?,
+            Step::Damage => self.damage(Path::new(&backups.location))?,
+            Step::Prune => drop(
+                backups
+                    .run(&["backup", "prune"], &["--keep-last", "1"])
+                    .await?
+                    .expect(cli::OK)?,
+            ),
+            Step::Restore => self.restore(at).await?,
+            Step::Recover => self.recover().await?,
+        }
+        self.check_repository(at, matches!(step, Step::Damage))
+            .await?;
+        if matches!(step, Step::Restore | Step::Recover) {
+            self.check_delivery().await?;
+        }
+        self.check_ticks()
+    }
+
+    async fn traffic(&mut self) -> Result<()> {
+        self.is_awake.send_replace(self.chance.random_bool(0.4));
+        let mut change = ChangeGroupRequest {
+            group: self.group.clone(),
+            ..ChangeGroupRequest::default()
+        };
+        if self.chance.random() {
+            &mut change.add
+        } else {
+            &mut change.remove
+        }
+        .push(CAROL.to_owned());
+        account(&self.lab, &self.ann.0)?
+            .change_group(change)
+            .await?;
+        for _ in 0..self.chance.random_range(2..8) {
+            let text = self.send(BOB.to_owned(), &[BOB]).await?;
+            self.durable.texts.push(text);
+        }
+        self.send(self.group.clone(), &[BOB]).await?;
+        if self.chance.random_bool(0.3) {
+            self.durable
+                .files
+                .push(upload(&self.lab, &self.ann.0, FILE_BYTES).await?);
+        }
+        Ok(())
+    }
+
+    /// Returns the text when it is accepted. A second tick is then recorded for these recipients.
+    async fn send(&mut self, to: String, recipients: &[&'static str]) -> Result<String> {
+        self.sent += 1;
+        let (client, text) = (Arc::clone(&self.ann.1), format!("{} to {to}", self.sent));
+        let sent = async {
+            client
+                .send(to, text.clone(), SendOptions::default())
+                .await?
+                .await
+        };
+        let answer = within(LIMIT, "an answer", sent).await??;
+        ensure!(answer.is_accepted(), "{answer:?}");
+        let ticks: Vec<_> = recipients
+            .iter()
+            .map(|user| (*user, text.clone()))
+            .collect();
+        let seen = Arc::clone(&self.seen);
+        self.tasks.spawn(async move {
+            let status = client.wait_status(&answer, Status::Delivered).await;
+            if status.is_ok_and(|answer| answer.status == Status::Delivered) {
+                seen.lock()
+                    .expect("no holder panics")
+                    .reported
+                    .extend(ticks);
+            }
+        });
+        Ok(text)
+    }
+
+    async fn backup(&mut self, at: usize) -> Result<()> {
+        let backups = &self.repositories[at].backups;
+        backups
+            .run(&["backup"], &RETENTION)
+            .await?
+            .expect(cli::OK)?;
+        let newest = names(backups).await?.pop().context("no backup")?;
+        ensure!(
+            is_intact(backups, &newest).await?,
+            "the new backup {newest} is damaged"
+        );
+        Ok(())
+    }
+
+    /// Flips a bit of any object, or deletes it.
+    fn damage(&mut self, repository: &Path) -> Result<()> {
+        let mut objects = lab::files(repository)?;
+        objects.sort();
+        let object = objects.choose(&mut self.chance).context("no object")?;
+        let mut bytes = fs::read(object)?;
+        if bytes.is_empty() || self.chance.random_bool(0.3) {
+            return Ok(fs::remove_file(object)?);
+        }
+        let at = self.chance.random_range(0..bytes.len());
+        bytes[at] ^= 1;
+        Ok(fs::write(object, bytes)?)
+    }
+
+    async fn restore(&mut self, at: usize) -> Result<()> {
+        let repository = &self.repositories[at];
+        let Some(name) = &repository.last_good else {
+            // Damage has hit the only backup.
+            return self.backup(at).await;
+        };
+        restore(&mut self.lab, &repository.backups, &["--backup", name]).await?;
+        self.durable = repository.contents[name].clone();
+        Ok(())
+    }
+
+    /// Grows the cluster, lets node 1 fall behind, and then loses the other two.
+    async fn recover(&mut self) -> Result<()> {
+        for k in 2..=3 {
+            self.lab.restart(k).await?;
+        }
+        let lab = &self.lab;
+        let has_grown = async || {
+            let is_still = lab
+                .admin()?
+                .status()
+                .await
+                .is_ok_and(|it| it.moves.is_empty());
+            Ok((is_still && lab.has_replicas(3).await?).then_some(()))
+        };
+        until(LIMIT, "three replicas", has_grown).await?;
+        self.lab.kill(1).await?;
+        let durable = self.durable.clone();
+        self.traffic().await?;
+        self.durable = durable;
+        self.lab.cluster.kill_all().await?;
+        self.lab.cluster.node_mut(1).start()?;
+        let roost = &self.repositories[0].backups.cli;
+        let words = [
+            "shard",
+            "recover",
+            "all",
+            "--lost",
+            "node-2,node-3",
+            "--accept-data-loss",
+        ];
+        until(LIMIT, "the recovery", async || {
+            Ok(roost.run(&words).await?.expect(cli::OK).ok())
+        })
+        .await?;
+        Ok(self.lab.cluster.node_mut(1).wait_ready().await?)
+    }
+
+    /// Only damage may take the last good backup away without a newer one.
+    async fn check_repository(&mut self, at: usize, is_damaged: bool) -> Result<()> {
+        let repository = &mut self.repositories[at];
+        let before = repository.last_good.take();
+        for name in names(&repository.backups).await?.into_iter().rev() {
+            let contents = repository.contents.entry(name.clone());
+            contents.or_insert_with(|| self.durable.clone());
+            if repository.last_good.is_none() && is_intact(&repository.backups, &name).await? {
+                repository.last_good = Some(name);
+            }
+        }
+        ensure!(
+            is_damaged || repository.last_good >= before,
+            "the last good backup {before:?} is gone"
+        );
+        Ok(())
+    }
+
+    /// New messages reach Bob and every listed member, and so does all that the cluster must have.
+    async fn check_delivery(&mut self) -> Result<()> {
+        self.is_awake.send_replace(true);
+        let group = account(&self.lab, &self.ann.0)?.group(&self.group).await?;
+        let is_member = |user: &&str| {
+            group
+                .members
+                .iter()
+                .any(|it| it.user == *user && !it.is_invited)
+        };
+        let members: Vec<_> = [BOB, CAROL].into_iter().filter(is_member).collect();
+        ensure!(
+            members.contains(&BOB),
+            "Bob has been dropped from the group"
+        );
+        for (to, recipients) in [(self.group.clone(), &members[..]), (BOB.to_owned(), &[BOB])] {
+            let tick = (BOB, self.send(to, recipients).await?);
+            let is_reported = async || Ok(self.seen().reported.contains(&tick).then_some(()));
+            until(LIMIT, "the second tick of a new message", is_reported).await?;
+        }
+        self.check_ticks()?;
+        for text in &self.durable.texts {
+            ensure!(
+                self.seen().arrived.contains(&(BOB, text.clone())),
+                "message {text} is lost"
+            );
+        }
+        // A download releases the file.
+        for file in &std::mem::take(&mut self.durable.files) {
+            let bob = account(&self.lab, &self.bob)?;
+            let saved = bob
+                .download(ANN, file, self.lab.directory(), |_, _| ())
+                .await?;
+            ensure!(
+                fs::read(&saved)? == content(FILE_BYTES),
+                "a file has changed"
+            );
+            fs::remove_file(saved)?;
+        }
+        Ok(())
+    }
+
+    fn check_ticks(&self) -> Result<()> {
+        let (seen, mut arrived) = (self.seen(), BTreeSet::new());
+        for message in &seen.arrived {
+            // A group repeats the messages that were on their way to its members during the backup.
+            let may_repeat = message.1.ends_with(&self.group);
+            ensure!(
+                arrived.insert(message) || may_repeat,
+                "{message:?} has arrived twice"
+            );
+        }
+        let lost = seen
+            .reported
+            .iter()
+            .find(|message| !arrived.contains(message));
+        ensure!(
+            lost.is_none(),
+            "{lost:?} is reported as delivered, and has not arrived"
+        );
+        Ok(())
+    }
+
+    fn seen(&self) -> std::sync::MutexGuard<'_, Seen> {
+        self.seen.lock().expect("no holder panics")
+    }
+}
+
+async fn listen(
+    client: Client,
+    user: &'static str,
+    seen: Arc<Mutex<Seen>>,
+    mut is_awake: watch::Receiver<bool>,
+) {
+    let mut entries = client.entries();
+    while let Some(incoming) = entries.next().await {
+        if is_awake.wait_for(|is_awake| *is_awake).await.is_err() {
+            return;
+        }
+        if let Incoming::Delivery(delivery) = &incoming {
+            let text = String::from_utf8_lossy(&delivery.envelope.body).into_owned();
+            seen.lock()
+                .expect("no holder panics")
+                .arrived
+                .push((user, text));
+        }
+        client.ack(incoming.cursor());
+    }
+}
+
+/// Kills the command as soon as it has written something. It may have finished by then.
+async fn kill_a_backup(backups: &Backups) -> Result<()> {
+    let objects = || lab::files(&Path::new(&backups.location).join("backups"));
+    let (before, key) = (objects()?, backups.key_file.display().to_string());
+    let words = [
+        &["backup", &backups.location, "--key-file", &key],
+        &RETENTION[..],
+    ]
+    .concat();
+    let mut command = backups.cli.start(&words)?;
+    let has_written = async {
+        while objects()?.iter().all(|object| before.contains(object)) && !command.ended()? {
+            tokio::task::yield_now().await;
+        }
+        anyhow::Ok(())
+    };
+    within(LIMIT, "the first object", has_written).await??;
+    if command.ended()? {
+        Ok(())
+    } else {
+        command.kill().await
+    }
+}
+
+/// Returns the names of the complete backups, oldest first.
+async fn names(backups: &Backups) -> Result<Vec<String>> {
+    let list = backups.run(&["backup", "list"], &[]).await?.stdout;
+    Ok(list
+        .lines()
+        .filter_map(|line| Some(line.split_once(' ')?.0.to_owned()))
+        .collect())
+}
+
+async fn is_intact(backups: &Backups, name: &str) -> Result<bool> {
+    let verified = backups
+        .run(&["backup", "verify"], &["--backup", name])
+        .await?;
+    Ok(verified.expect(cli::OK).is_ok())
+}
