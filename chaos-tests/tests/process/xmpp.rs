@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
 use roost_chaos_tests::lab::{Lab, Setup, until, within};
 use roost_chaos_tests::witness::Witness;
-use roost_chaos_tests::xmpp::{Account, HEADER};
+use roost_chaos_tests::xmpp::{Account, HEADER, XmppClient, attribute};
 use roost_client::{
     Accounts, AttachOptions, Client, Credentials, Incoming, Subscription, Trust, text_of,
 };
@@ -183,6 +183,41 @@ async fn contacts_see_each_other() -> Result<()> {
         matches!(&contacts[..], [bob] if bob.user == BOB && bob.sees && bob.is_seen),
         "{contacts:?}"
     );
+    lab.pass().await
+}
+
+/// Goal: a client can be queried as soon as the server has echoed its presence. Method: a device
+/// connects many times, at each node, and another device of the user queries it at once.
+#[tokio::test]
+async fn a_query_reaches_a_client_that_has_just_come_online() -> Result<()> {
+    let lab = Lab::start(Setup::nodes(3)).await?;
+    let phone = lab.add_device(ANN, "phone").await?;
+    let asking = add(&lab, &phone).await?;
+    let accounts = Accounts::new(lab.cluster.client_urls())?.login(&phone)?;
+    let asked = Account {
+        user: phone.user.clone(),
+        password: accounts.add_password_device("tablet").await?.password,
+    };
+    let mut sender = XmppClient::log_in(lab.cluster.node(1).xmpp_address(), &asking).await?;
+    sender.bind().await?;
+    for round in 0..15 {
+        let node = lab.cluster.node(1 + round % 3).xmpp_address();
+        let mut receiver = XmppClient::log_in(node, &asked).await?;
+        receiver.bind().await?;
+        receiver.say("<presence/>").await?;
+        let echo = receiver.element().await?;
+        let to = attribute(&echo, "from").context("the echo has no sender")?;
+        let query = "<query xmlns='jabber:iq:version'/>";
+        sender
+            .say(&format!("<iq type='get' id='q' to='{to}'>{query}</iq>"))
+            .await?;
+        tokio::select! {
+            arrived = receiver.until("jabber:iq:version") => drop(arrived?),
+            error = sender.until("service-unavailable") => bail!("round {round}: {}", error?),
+        }
+        receiver.say("</stream:stream>").await?;
+        receiver.until("</stream:stream>").await?;
+    }
     lab.pass().await
 }
 

@@ -22,7 +22,7 @@ use roost_client::{
     Answer, AttachOptions, Client, Code, Credentials, Cursor, Error, Incoming, Options, Presence,
     Refusal,
 };
-use roost_proto::v1::{ClientFrame, Envelope};
+use roost_proto::v1::{ClientFrame, Envelope, server_frame};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -61,8 +61,13 @@ const REST_WITHIN: Duration = Duration::from_secs(5);
 /// The client library's own pings are not needed within a process.
 const PING_AFTER: Duration = Duration::from_secs(60 * 60);
 
-/// Begins the device's session within this process.
-fn connect(xmpp: &Xmpp, login: &Login, connection: &Connection) -> Result<Client, End> {
+/// Begins the device's session within this process. The token is cancelled once the session is
+/// attached to its shard's leader, or has ended.
+fn connect(
+    xmpp: &Xmpp,
+    login: &Login,
+    connection: &Connection,
+) -> Result<(Client, CancellationToken), End> {
     const FRAMES: usize = 16;
     let sessions = xmpp.gate.sessions();
     let sessions = sessions.map_err(|error| End::error("system-shutdown", error.message))?;
@@ -89,7 +94,15 @@ fn connect(xmpp: &Xmpp, login: &Login, connection: &Connection) -> Result<Client
         ReceiverStream::new(frames).map(|frame| Ok(*frame)),
         connection.clone(),
     );
-    Client::connect_once(options, outbound, inbound).map_err(|error| of_client(&error))
+    let attaching = CancellationToken::new();
+    let mut guard = Some(attaching.clone().drop_guard());
+    let inbound = inbound.inspect(move |frame| {
+        if matches!(frame.frame, Some(server_frame::Frame::Watching(_))) {
+            drop(guard.take());
+        }
+    });
+    let client = Client::connect_once(options, outbound, inbound);
+    Ok((client.map_err(|error| of_client(&error))?, attaching))
 }
 
 /// Why the stream of an ended client ends.
@@ -144,6 +157,8 @@ pub(super) struct Stream {
     /// The node's streams that can be resumed.
     resumable: Arc<Resumable>,
     client: Arc<Client>,
+    /// Cancelled once signals can reach the session.
+    attaching: CancellationToken,
     identity: Identity,
     received: Received,
     /// What other people see.
@@ -184,7 +199,8 @@ impl Stream {
         login: Login,
         connection: &Connection,
     ) -> Result<Box<Self>, End> {
-        let client = Arc::new(connect(xmpp, &login, connection)?);
+        let (client, attaching) = connect(xmpp, &login, connection)?;
+        let client = Arc::new(client);
         Ok(Box::new(Self {
             received: Received::new(Arc::clone(xmpp), &login.identity, login.cursor),
             xmpp: Arc::clone(xmpp),
@@ -205,6 +221,7 @@ impl Stream {
             questions: 0,
             ticks: Ticks::new(Arc::clone(&client)),
             client,
+            attaching,
             unacked: Unacked::default(),
             resumption: None,
             heard_at: Instant::now(),

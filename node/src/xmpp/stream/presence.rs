@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use roost_client::{Presence, Signal, Subscription, signal};
+use tokio::time::timeout;
 
 use super::{Outcome, Stream, of_client};
 use crate::shard::{DEVICE_NAMES, DEVICE_NOTES};
@@ -22,6 +24,9 @@ const NEWS_MAX: usize = 64;
 
 /// People whose newest publications are read at the same time.
 const READ_AT_ONCE: usize = 4;
+
+/// Time limit for a client's presence to wait until its session is attached.
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Stream {
     /// Takes a presence of the client: its own, or a word about who sees whose presence.
@@ -74,6 +79,9 @@ impl Stream {
         self.is_present = false;
         self.presence = Presence::default();
         if online {
+            // Queries to the device fail until its session is attached. While its shard has no
+            // leader, the stream continues without that.
+            let _ = timeout(ATTACH_TIMEOUT, self.attaching.cancelled()).await;
             let priority = stanza.child(ns::CLIENT, "priority").map(Element::text);
             let priority = priority.and_then(|priority| priority.trim().parse::<i8>().ok());
             self.is_present = priority.unwrap_or_default() >= 0;
