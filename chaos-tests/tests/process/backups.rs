@@ -245,7 +245,7 @@ async fn a_damaged_or_incomplete_backup_is_refused() -> Result<()> {
 }
 
 /// Goal: a file is copied once, and leaves the repository with the last backup that names it. A
-/// cluster that was created anew, or another key, pushes out no backup.
+/// cluster that was bootstrapped again, or another key, causes no backup to be deleted.
 #[tokio::test]
 async fn old_backups_are_deleted_only_by_their_own_cluster() -> Result<()> {
     let mut lab = Lab::start(setup()).await?;
@@ -456,6 +456,7 @@ async fn a_backup_waits_for_its_node_and_reports_no_file_as_missing() -> Result<
         let has_a_file = async || Ok(objects(&backups, "files")?.pop());
         until(LIMIT, "the first file is copied", has_a_file).await?;
         lab.kill(1).await?;
+        // This is the length of the outage that the command must survive, not a wait for an event.
         tokio::time::sleep(std::time::Duration::from_secs(15)).await;
         lab.restart(1).await
     };
