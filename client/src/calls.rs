@@ -23,6 +23,11 @@ const ALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Pause between rounds, so that a shard can elect a leader.
 const ROUND_PAUSE: Duration = Duration::from_millis(700);
 
+/// Maximum advised delay that a call waits for by itself. A longer one is returned to the caller.
+const DELAY_MAX: Duration = Duration::from_secs(15);
+/// Maximum sum of the advised delays of one call.
+const DELAYS_MAX: Duration = Duration::from_secs(60);
+
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CallError {
@@ -36,6 +41,18 @@ pub(crate) enum CallError {
 impl CallError {
     fn unavailable(message: impl Into<String>) -> Self {
         Self::Refused(Refusal::of(Code::Unavailable, message))
+    }
+
+    /// Returns the advised delay if a rate limit has rejected the call.
+    fn rate_limit_delay(&self) -> Option<Duration> {
+        match self {
+            Self::Refused(Refusal {
+                code: Code::TooManyRequests | Code::Overloaded,
+                retry_after,
+                ..
+            }) => *retry_after,
+            Self::Refused(_) | Self::Invalid(_) => None,
+        }
     }
 
     /// Whether another server may carry out the call. TOO_MANY_REQUESTS is about the caller, so every server answers it.
@@ -114,12 +131,35 @@ impl Calls {
         })
     }
 
-    /// Tries the servers in turn until one answers with success or a final refusal. `client` makes the service's client.
+    /// Makes a call, and repeats it after the short delays that rate limits advise. `client` makes
+    /// the service's client.
     pub(crate) async fn call<C, Q: Clone, A>(
         &self,
         client: impl Fn(Channel) -> C,
         message: Q,
         call: impl AsyncFn(C, Request<Q>) -> Result<Response<A>, Status>,
+    ) -> Result<A, CallError> {
+        let mut waited = Duration::ZERO;
+        loop {
+            let error = match self.try_servers(&client, message.clone(), &call).await {
+                Ok(response) => return Ok(response),
+                Err(error) => error,
+            };
+            let delay = error.rate_limit_delay().map(|delay| delay.max(ROUND_PAUSE));
+            let is_short = |delay: &Duration| *delay <= DELAY_MAX && waited + *delay <= DELAYS_MAX;
+            let delay = delay.filter(is_short).ok_or(error)?;
+            waited += delay;
+            // Jitter keeps a crowd from returning all at once.
+            tokio::time::sleep(delay.mul_f64(rand::random_range(1.0..1.25))).await;
+        }
+    }
+
+    /// Tries the servers in turn until one answers with success or a final refusal.
+    async fn try_servers<C, Q: Clone, A>(
+        &self,
+        client: &impl Fn(Channel) -> C,
+        message: Q,
+        call: &impl AsyncFn(C, Request<Q>) -> Result<Response<A>, Status>,
     ) -> Result<A, CallError> {
         let deadline = Instant::now() + ALL_TIMEOUT;
         let mut servers = self.servers.clone();

@@ -27,6 +27,13 @@ export class Refusal extends Error {
 /** How long one node may take for a call. */
 const ANSWER_WITHIN_MS = 15_000
 
+const RATE_LIMITS = [Code.TOO_MANY_REQUESTS, Code.OVERLOADED]
+const DELAY_MIN_MS = 250
+/** Maximum advised delay that a call waits for by itself. A longer one is thrown to the caller. */
+const DELAY_MAX_MS = 15_000
+/** Maximum sum of the advised delays of one call. */
+const DELAYS_MAX_MS = 60_000
+
 /** The calls of the device that `account` returns. Their errors are refusals. */
 export function callsOf(nodes: string[], account: () => Account | undefined): Calls {
   const authorize: Interceptor = (next) => (request) => {
@@ -39,9 +46,26 @@ export function callsOf(nodes: string[], account: () => Account | undefined): Ca
     get(target, name) {
       const call: unknown = Reflect.get(target, name)
       if (typeof call !== 'function') return call
-      return (...options: unknown[]) => Promise.resolve(call.apply(target, options)).catch((error) => Promise.reject(refusalOf(error)))
+      return (...options: unknown[]) =>
+        withRetries(() => Promise.resolve(call.apply(target, options)).catch((error) => Promise.reject(refusalOf(error))))
     },
   })
+}
+
+/** Repeats a call after the short delays that rate limits advise. */
+export async function withRetries<T>(call: () => Promise<T>): Promise<T> {
+  for (let waitedMs = 0; ; ) {
+    try {
+      return await call()
+    } catch (error) {
+      if (!(error instanceof Refusal && RATE_LIMITS.includes(error.code) && error.retryAfterMs > 0)) throw error
+      const delayMs = Math.max(error.retryAfterMs, DELAY_MIN_MS)
+      waitedMs += delayMs
+      if (delayMs > DELAY_MAX_MS || waitedMs > DELAYS_MAX_MS) throw error
+      // Jitter keeps a crowd from returning all at once.
+      await new Promise((resolve) => setTimeout(resolve, delayMs * (1 + Math.random() / 4)))
+    }
+  }
 }
 
 /** Asks one node after the other, and begins with the one that has answered last. Calls may be repeated: see docs/PROTOCOL.md. */
