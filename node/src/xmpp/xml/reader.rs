@@ -1,10 +1,13 @@
 //! Reads elements from bytes as they arrive, within bounds for their size and depth.
+//!
+//! Elements and attributes whose names some parsers reject are dropped. Passed on, they would end
+//! the recipient's stream, again after each login.
 
 use bytes::{Buf as _, BytesMut};
 use rxml::error::EndOrError;
 use rxml::{AttrMap, Event, Options, Parse as _, Parser, QName, WithOptions as _};
 
-use super::{Attribute, Element, Node};
+use super::{Attribute, Element, Node, XML};
 
 /// The depth to which elements may be nested. Real payloads need less than ten.
 const DEPTH_MAX: usize = 32;
@@ -19,6 +22,9 @@ const SKIPPED_BYTES_MAX: usize = 16 << 20;
 /// What an element takes in memory besides its texts. It counts in the size of what is read: a client could otherwise send a short
 /// text with thousands of elements.
 const ELEMENT_BYTES: usize = 32;
+
+/// The reserved namespace of declarations (Namespaces in XML 1.0, section 3).
+const XMLNS: &str = "http://www.w3.org/2000/xmlns/";
 
 /// Why a text is not accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -176,7 +182,11 @@ impl Reader {
                 let Some(element) = self.open.pop() else {
                     return Ok(Some(Item::End));
                 };
+                let is_kept =
+                    element.namespace != XML && is_portable(&element.namespace, &element.name);
                 match self.open.last_mut() {
+                    Some(_) if !is_kept => {}
+                    None if !is_kept => return Err(Error::Malformed),
                     Some(outer) => outer.content.push(Node::Element(element)),
                     None if self.is_cut => return Ok(Some(Item::TooLarge(element))),
                     None => return Ok(Some(Item::Element(element))),
@@ -197,6 +207,7 @@ impl Element {
 
     fn read((namespace, name): QName, attributes: AttrMap) -> Self {
         let attributes = attributes.into_iter();
+        let attributes = attributes.filter(|((namespace, name), _)| is_portable(namespace, name));
         let attributes = attributes.map(|((namespace, name), value)| Attribute {
             namespace: namespace.as_str().to_owned(),
             name: name.as_str().to_owned().into(),
@@ -209,6 +220,13 @@ impl Element {
             content: Vec::new(),
         }
     }
+}
+
+/// Whether every parser accepts this name. Expat has the name characters of XML 1.0 before its
+/// fifth edition, and rejects namespaces with characters that no URI has (RFC 3986, section 2).
+fn is_portable(namespace: &str, name: &str) -> bool {
+    let is_of_uri = |byte: u8| byte.is_ascii_graphic() && !b"\"<>\\^`{|}".contains(&byte);
+    name.is_ascii() && namespace != XMLNS && namespace.bytes().all(is_of_uri)
 }
 
 /// Reads a text that holds exactly one element.
@@ -268,6 +286,23 @@ mod tests {
         assert!(message.is(ns::CLIENT, "message"));
         assert_eq!(message.child(ns::CLIENT, "body").unwrap().text(), "<b>");
         assert!(ask.is(ns::ACKS, "r"));
+    }
+
+    #[test]
+    fn names_that_some_parsers_reject_are_dropped() {
+        let rejected = [
+            "<\u{2070}a/>",
+            "<b xmlns='a}b'><c xmlns='c'/></b>",
+            "<b xmlns='a b'/>",
+            "<b xmlns='http://www.w3.org/2000/xmlns/'/>",
+            "<xml:b/>",
+        ];
+        for inner in rejected {
+            let text = format!("<a xmlns:p='a}}b' p:q='' \u{2070}='' xml:lang='en'>{inner}</a>");
+            let read = parse(&text, usize::MAX).map(|element| element.to_xml());
+            assert_eq!(read.as_deref(), Ok("<a xml:lang='en'/>"), "{inner}");
+            assert_eq!(parse(inner, usize::MAX), Err(Error::Malformed), "{inner}");
+        }
     }
 
     /// Goal: a short text cannot take much memory. Method: many elements in a long namespace, which each of them copies.
