@@ -23,8 +23,8 @@ use crate::listener::KEEP_ALIVE_INTERVAL;
 /// Bytes of an element before the login: names, a password.
 pub(super) const STRANGER_BYTES_MAX: usize = 8 * 1024;
 
-/// Bytes that may wait for a client that does not read. Beyond it nothing more is read from the client, whose requests may cause
-/// them. Messages have a window of their own.
+/// Bytes that may wait for a client that does not read. Beyond it no requests are read from the client, and no
+/// messages are added.
 const OUTPUT_BYTES_MAX: usize = 256 * 1024;
 
 /// Time limit for the last bytes to a client.

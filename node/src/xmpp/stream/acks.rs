@@ -165,10 +165,10 @@ impl Stream {
         true
     }
 
-    /// When the stream has to do something by itself.
-    pub(super) fn wakes_at(&self) -> Instant {
+    /// When the stream has to do something by itself. Group messages are due only with room.
+    pub(super) fn wakes_at(&self, has_room: bool) -> Instant {
         let silent_until = self.silent_until();
-        let waiting_until = self.received.groups.until();
+        let waiting_until = self.received.groups.until().filter(|_| has_room);
         let due = [
             self.ticks.note_at(),
             self.received.names.note_at(),

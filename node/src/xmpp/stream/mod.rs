@@ -239,8 +239,13 @@ impl Stream {
             if let Err(end) = self.deliver_due(wire).await {
                 return end;
             }
+            // Without room, the client's response is what lets this loop continue.
+            let has_room = wire.has_room();
+            if (self.unacked.is_due() || !has_room) && self.asked_at.is_none() {
+                self.ask(wire);
+            }
             let reads = self.stanzas.has_room() && self.questions < QUESTIONS_MAX;
-            let (has_room, wakes_at) = (wire.has_room(), self.wakes_at());
+            let wakes_at = self.wakes_at(has_room);
             let resumption = self.resumption.as_ref();
             let wanted = resumption.map(|resumption| resumption.wanted.clone());
             tokio::select! {
@@ -265,7 +270,7 @@ impl Stream {
                 },
                 Some(tick) = self.ticks.next() => self.ticked(wire, tick),
                 // An entry may be about a message of an earlier stream.
-                Some(incoming) = entries.next(), if self.is_present && self.received.names.is_restored() => {
+                Some(incoming) = entries.next(), if has_room && self.is_present && self.received.names.is_restored() => {
                     self.arrived = incoming.cursor();
                     self.unacked.entry(self.arrived);
                     if let Some(incoming) = self.received.groups.take(incoming, Instant::now())
@@ -293,9 +298,6 @@ impl Stream {
                 () = sleep_until(wakes_at) => if let Err(end) = self.wake(wire) {
                     return end;
                 },
-            }
-            if self.unacked.is_due() && self.asked_at.is_none() {
-                self.ask(wire);
             }
         }
     }
@@ -468,7 +470,9 @@ impl Stream {
     /// Delivers what has waited for its turn.
     async fn deliver_due(&mut self, wire: &mut impl Wire) -> Result<(), End> {
         let now = Instant::now();
-        while let Some(due) = self.received.groups.next(now, self.is_behind()) {
+        while wire.has_room()
+            && let Some(due) = self.received.groups.next(now, self.is_behind())
+        {
             match due {
                 Due::Entry(incoming) => self.deliver(wire, &incoming).await?,
                 Due::Own(posted) => {
