@@ -3,6 +3,7 @@
 //! Start with `docs/MESSAGE_PATH.md`, which follows one message through these modules. The lowest layer comes first: a
 //! module uses only modules above it in this list, and a test checks this.
 
+pub mod admission;
 pub mod app_ids;
 pub mod config;
 pub mod faults;
@@ -35,6 +36,7 @@ pub mod replica;
 pub mod router;
 
 pub mod jobs;
+pub mod limiter;
 pub mod push;
 pub mod sms;
 

@@ -1,11 +1,16 @@
-//! How much one of many may take: the rules for bounds that several share, and for what comes back with time.
+//! Fair-share quotas and rate limiters (GCRA).
 
 use std::collections::HashMap;
 use std::hash::Hash;
+use std::ops::{Add, Sub};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use roost_proto::peer::spend::Mode;
+use roost_proto::peer::{Spend, Spent};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
 
 /// A bound that several holders share, and how much of it is taken. Each has at most as much as is still free, so there is always
@@ -39,116 +44,161 @@ impl Bound {
     }
 }
 
-/// What somebody may take, and how fast it comes back. Everything costs the time after which it is back, so messages, bytes and calls
-/// are counted alike.
+/// A rate and a burst size. Costs are expressed as the time that they take to refill, so that
+/// messages, bytes and calls can share a limiter.
 #[derive(Clone, Copy, Debug)]
 pub struct Quota {
-    /// What one unit costs.
+    /// Cost of one unit.
     pub each: Duration,
-    /// The most that may be outstanding. So much can be taken at once.
+    /// Maximum outstanding cost.
     pub burst: Duration,
 }
 
 impl Quota {
-    /// So many units in an hour, and `burst` at once.
+    /// Allows `units` per hour, and `burst` units at once.
     #[must_use]
     pub const fn per_hour(units: u64, burst: u32) -> Self {
-        let each = Duration::from_micros(3_600_000_000 / units);
+        Self::every(Duration::from_micros(3_600_000_000 / units), burst)
+    }
+
+    /// Allows one unit per `each`, and `burst` units at once.
+    #[must_use]
+    pub const fn every(each: Duration, burst: u32) -> Self {
         Self {
             each,
             burst: each.saturating_mul(burst),
         }
     }
+
+    /// Returns the cost of `units`.
+    #[must_use]
+    pub fn cost(self, units: usize) -> Duration {
+        self.each * u32::try_from(units).unwrap_or(u32::MAX)
+    }
 }
 
-/// What somebody has taken: the time at which all of it will be back.
+/// The generic cell rate algorithm (ITU-T I.371), on which every rate limit is built. Its state is
+/// the time at which the budget is full again.
+///
+/// `T` is an [`Instant`], or in the state machine a [`Duration`] since the Unix epoch.
 #[derive(Clone, Copy, Debug)]
-pub struct Taken(Instant);
+pub struct Gcra<T = Instant>(pub T);
 
-impl Taken {
-    /// Nothing.
+impl<T> Gcra<T>
+where
+    T: Copy + Ord + Add<Duration, Output = T> + Sub<Output = Duration>,
+{
+    /// Returns the cost that has not refilled yet.
     #[must_use]
-    pub fn nothing(now: Instant) -> Self {
-        Self(now)
+    pub fn outstanding(self, now: T) -> Duration {
+        self.0.max(now) - now
     }
 
-    /// What is not back yet.
+    /// Returns the time until `cost` fits into `burst`. A cost above `burst` needs a full budget.
     #[must_use]
-    pub fn outstanding(self, now: Instant) -> Duration {
-        self.0.saturating_duration_since(now)
-    }
-
-    /// How long to wait until `cost` more is within `burst`. A cost above `burst` needs everything to be back.
-    #[must_use]
-    pub fn wait(self, now: Instant, cost: Duration, burst: Duration) -> Duration {
+    pub fn wait(self, now: T, cost: Duration, burst: Duration) -> Duration {
         (self.outstanding(now) + cost.min(burst)).saturating_sub(burst)
     }
 
-    /// Takes more, whether or not it is allowed.
-    pub fn add(&mut self, now: Instant, cost: Duration) {
+    /// Charges `cost`, even beyond the burst.
+    pub fn charge(&mut self, now: T, cost: Duration) {
         self.0 = self.0.max(now) + cost;
     }
 
-    /// Takes `cost` if that is allowed now, and in any case if it `has_happened`. Returns how long to wait for it, or then for the next
-    /// one.
-    pub fn spend(
-        &mut self,
-        now: Instant,
-        cost: Duration,
-        burst: Duration,
-        has_happened: bool,
-    ) -> Duration {
-        if has_happened {
-            self.add(now, cost);
-            return self.wait(now, Duration::ZERO, burst);
+    /// Charges `cost` if it fits into `burst`.
+    ///
+    /// # Errors
+    /// The time until it fits. Nothing is charged.
+    pub fn try_charge(&mut self, now: T, cost: Duration, burst: Duration) -> Result<(), Duration> {
+        match self.wait(now, cost, burst) {
+            Duration::ZERO => {
+                self.charge(now, cost);
+                Ok(())
+            }
+            wait => Err(wait),
         }
-        let wait = self.wait(now, cost, burst);
-        if wait.is_zero() {
-            self.add(now, cost);
-        }
-        wait
     }
 
-    /// At least so much is outstanding.
-    pub fn raise(&mut self, now: Instant, outstanding: Duration) {
+    /// Returns `cost` to the budget, which never becomes more than full.
+    pub fn refund(&mut self, now: T, cost: Duration) {
+        self.0 = now + self.outstanding(now).saturating_sub(cost);
+    }
+
+    /// Raises the outstanding cost to at least `outstanding`.
+    pub fn raise(&mut self, now: T, outstanding: Duration) {
         self.0 = self.0.max(now + outstanding);
     }
 }
 
-/// What each of many has taken. Whoever has nothing outstanding is forgotten, so the table is bounded by what is taken.
-#[derive(Debug)]
-pub struct Meters<K>(Mutex<HashMap<K, Taken>>);
+/// Removes the values that are no longer needed if the map is about to grow. Leaves room for as many
+/// again as remain, so a call before each insertion takes amortized constant time.
+pub fn prune<K: Eq + Hash, V>(map: &mut HashMap<K, V>, is_needed: impl Fn(&V) -> bool) {
+    if map.len() == map.capacity() {
+        map.retain(|_, value| is_needed(value));
+        map.reserve(map.len() + 1);
+    }
+}
 
-impl<K> Default for Meters<K> {
+/// One [`Gcra`] per key. Keys with a full budget are dropped, which limits the table's size.
+#[derive(Debug)]
+pub struct KeyedRateLimiter<K>(Mutex<HashMap<K, Gcra>>);
+
+impl<K> Default for KeyedRateLimiter<K> {
     fn default() -> Self {
         Self(Mutex::default())
     }
 }
 
-impl<K: Eq + Hash> Meters<K> {
-    /// Reads or changes what `who` has taken.
-    pub fn with<T>(&self, who: K, work: impl FnOnce(&mut Taken, Instant) -> T) -> T {
+impl<K: Eq + Hash> KeyedRateLimiter<K> {
+    /// Calls `work` with the state of `key` and the current time.
+    pub fn with<T>(&self, key: K, work: impl FnOnce(&mut Gcra, Instant) -> T) -> T {
         let (mut all, now) = (self.0.lock(), Instant::now());
-        if all.len() == all.capacity() {
-            all.retain(|_, taken| !taken.outstanding(now).is_zero());
-            // There is then room for as many again as remain.
-            let remaining = all.len();
-            all.reserve(remaining + 1);
+        prune(&mut all, |gcra| !gcra.outstanding(now).is_zero());
+        work(all.entry(key).or_insert(Gcra(now)), now)
+    }
+}
+
+impl KeyedRateLimiter<(u64, u32)> {
+    /// Applies a request to the budget that it names.
+    pub fn spend(&self, spend: &Spend) -> Spent {
+        let [cost, burst] = [spend.cost_us, spend.burst_us].map(Duration::from_micros);
+        let wait = self.with((spend.who, spend.budget), |gcra, now| match spend.mode() {
+            Mode::Try => gcra.try_charge(now, cost, burst).err().unwrap_or_default(),
+            Mode::Force => {
+                gcra.charge(now, cost);
+                gcra.wait(now, Duration::ZERO, burst)
+            }
+            Mode::Refund => {
+                gcra.refund(now, cost);
+                Duration::ZERO
+            }
+        });
+        Spent {
+            wait_us: wait.as_micros() as u64,
         }
-        let taken = all.entry(who).or_insert(Taken::nothing(now));
-        work(taken, now)
+    }
+}
+
+/// One semaphore with `PERMITS` permits per key. It exists only while it is in use.
+#[derive(Debug, Default)]
+pub struct KeyedSemaphore<const PERMITS: usize>(Mutex<HashMap<u64, Weak<Semaphore>>>);
+
+impl<const PERMITS: usize> KeyedSemaphore<PERMITS> {
+    /// Waits for a permit, in the order of the calls.
+    pub async fn acquire(&self, key: u64) -> OwnedSemaphorePermit {
+        let permit = self.semaphore(key).acquire_owned().await;
+        permit.expect("the semaphore is never closed")
     }
 
-    /// Takes one unit.
-    ///
-    /// # Errors
-    /// The time to wait. Nothing is taken then.
-    pub fn take(&self, who: K, quota: Quota) -> Result<(), Duration> {
-        let Quota { each, burst } = quota;
-        match self.with(who, |taken, now| taken.spend(now, each, burst, false)) {
-            Duration::ZERO => Ok(()),
-            wait => Err(wait),
+    fn semaphore(&self, key: u64) -> Arc<Semaphore> {
+        let mut all = self.0.lock();
+        if let Some(semaphore) = all.get(&key).and_then(Weak::upgrade) {
+            return semaphore;
         }
+        prune(&mut all, |semaphore| semaphore.strong_count() > 0);
+        let semaphore = Arc::new(Semaphore::new(PERMITS));
+        all.insert(key, Arc::downgrade(&semaphore));
+        semaphore
     }
 }
 
@@ -156,8 +206,8 @@ impl<K: Eq + Hash> Meters<K> {
 #[derive(Debug)]
 pub struct Pace {
     bytes_per_second: AtomicU64,
-    /// When the next bytes may go.
-    next: tokio::sync::Mutex<Option<Instant>>,
+    /// The lock queues the callers. There is no burst, so unused time gives no credit.
+    gcra: tokio::sync::Mutex<Gcra>,
 }
 
 impl Pace {
@@ -166,7 +216,7 @@ impl Pace {
     pub fn new(bytes_per_second: u64) -> Self {
         Self {
             bytes_per_second: bytes_per_second.max(1).into(),
-            next: tokio::sync::Mutex::default(),
+            gcra: Gcra(Instant::now()).into(),
         }
     }
 
@@ -190,13 +240,11 @@ impl Pace {
     /// Returns when `bytes` more may be sent, or taken.
     pub async fn wait(&self, bytes: usize) {
         let takes = Duration::from_secs_f64(bytes as f64 / self.rate() as f64);
-        let mut next = self.next.lock().await;
+        let mut gcra = self.gcra.lock().await;
         let now = Instant::now();
-        // Unused time gives no credit for later.
-        let at = next.map_or(now, |next| next.max(now));
         // A caller that gives up here takes nothing from the others.
-        sleep_until(at).await;
-        *next = Some(at + takes);
+        sleep_until(now + gcra.outstanding(now)).await;
+        gcra.charge(now, takes);
     }
 }
 
@@ -237,30 +285,48 @@ mod tests {
         assert!(!Bound { max: 7, taken: 0 }.is_ample(1));
     }
 
+    fn take<K: Eq + Hash>(of: &KeyedRateLimiter<K>, key: K, quota: Quota) -> Result<(), Duration> {
+        of.with(key, |gcra, now| {
+            gcra.try_charge(now, quota.each, quota.burst)
+        })
+    }
+
+    #[test]
+    fn a_refund_fills_a_budget_at_most() {
+        let [now, second] = [100, 1].map(Duration::from_secs);
+        let mut gcra = Gcra(Duration::ZERO);
+        gcra.charge(now, 3 * second);
+        gcra.refund(now, second);
+        assert_eq!(gcra.outstanding(now), 2 * second);
+        gcra.refund(now, 9 * second);
+        gcra.charge(now, second);
+        assert_eq!(gcra.outstanding(now), second);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_quota_refills_one_unit_at_a_time() {
         const MINUTE: Duration = Duration::from_secs(60);
-        let (meters, quota) = (Meters::default(), Quota::per_hour(60, 3));
+        let (limiter, quota) = (KeyedRateLimiter::default(), Quota::per_hour(60, 3));
         for _ in 0..3 {
-            assert_eq!(meters.take("ann", quota), Ok(()));
+            assert_eq!(take(&limiter, "ann", quota), Ok(()));
         }
-        assert_eq!(meters.take("ann", quota), Err(MINUTE));
-        assert_eq!(meters.take("bob", quota), Ok(()));
+        assert_eq!(take(&limiter, "ann", quota), Err(MINUTE));
+        assert_eq!(take(&limiter, "bob", quota), Ok(()));
         tokio::time::advance(MINUTE).await;
-        assert_eq!(meters.take("ann", quota), Ok(()));
-        assert_eq!(meters.take("ann", quota), Err(MINUTE));
+        assert_eq!(take(&limiter, "ann", quota), Ok(()));
+        assert_eq!(take(&limiter, "ann", quota), Err(MINUTE));
     }
 
     #[tokio::test(start_paused = true)]
     async fn those_who_have_nothing_outstanding_are_forgotten() {
-        let (meters, quota) = (Meters::default(), Quota::per_hour(3_600, 1));
+        let (limiter, quota) = (KeyedRateLimiter::default(), Quota::per_hour(3_600, 1));
         for number in 0..20_000 {
-            assert_eq!(meters.take(number, quota), Ok(()));
+            assert_eq!(take(&limiter, number, quota), Ok(()));
             if number % 1_000 == 0 {
                 tokio::time::advance(quota.each).await;
             }
         }
-        assert!(meters.0.lock().len() < 5_000);
+        assert!(limiter.0.lock().len() < 5_000);
     }
 
     #[tokio::test(start_paused = true)]

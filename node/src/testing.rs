@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use roost_proto::peer::{
     AttachRequest, AttachResponse, Detach, Failure, Grant, Request, Response, ShardRequest,
-    ShardResponse, Spent, request, response, shard_request, shard_response,
+    ShardResponse, request, response, shard_request, shard_response,
 };
 use roost_proto::storage::{
     AddDevice, Command, Limits, NodeRecord, Outcome, Send, SendItem, command,
@@ -25,7 +25,7 @@ use crate::auth::ClusterSecret;
 use crate::blobs::Blobs;
 use crate::config::Config;
 use crate::context::{Health, Newcomers, NodeContext, Placement, REQUEST_TIMEOUT};
-use crate::limits::Meters;
+use crate::limits::KeyedRateLimiter;
 use crate::peer::{self, AttachmentId, Lane, Peers, PushSink, StoreAges};
 use crate::raft::{GroupConfig, RaftGroup, Timing};
 use crate::replica::clock::ShardClock;
@@ -112,6 +112,7 @@ pub(crate) fn noon() -> Arc<ShardClock> {
 pub(crate) fn parts(group: &Arc<RaftGroup>) -> Parts {
     Parts {
         shard: SHARD,
+        secret: ClusterSecret::default(),
         clock: noon(),
         rules: rules(),
         bounds: Bounds {
@@ -154,8 +155,6 @@ pub(crate) fn limits() -> Limits {
         device_idle_max_ms: 30 * 86_400_000,
         texts_per_day_max: 1_000,
         media_bytes_max: 200_000,
-        messages_per_second: 0,
-        bytes_per_second: 0,
     }
 }
 
@@ -304,9 +303,7 @@ pub(crate) fn command_of(request: &Request) -> Option<command::Command> {
 
 /// An outcome as a leader sends it.
 pub(crate) fn answered(outcome: roost_proto::storage::outcome::Outcome) -> Option<Response> {
-    let outcome = Outcome {
-        outcome: Some(outcome),
-    };
+    let outcome = Outcome::from(outcome);
     Some(Response {
         response: Some(response::Response::Shard(ShardResponse {
             response: Some(shard_response::Response::Outcome(outcome)),
@@ -315,7 +312,10 @@ pub(crate) fn answered(outcome: roost_proto::storage::outcome::Outcome) -> Optio
 }
 
 /// The answer of a leader that counts in limits. `None` for other requests.
-pub(crate) fn counted(meters: &Meters<(u64, i32)>, request: &Request) -> Option<Response> {
+pub(crate) fn counted(
+    limiter: &KeyedRateLimiter<(u64, u32)>,
+    request: &Request,
+) -> Option<Response> {
     let Some(request::Request::Shard(ShardRequest {
         request: Some(shard_request::Request::Spend(spend)),
         ..
@@ -323,16 +323,9 @@ pub(crate) fn counted(meters: &Meters<(u64, i32)>, request: &Request) -> Option<
     else {
         return None;
     };
-    let [cost, burst] = [spend.cost_us, spend.burst_us].map(Duration::from_micros);
-    let wait = meters.with((spend.who, spend.limited), |taken, now| {
-        taken.spend(now, cost, burst, spend.has_happened)
-    });
-    let spent = Spent {
-        wait_us: wait.as_micros() as u64,
-    };
     Some(Response {
         response: Some(response::Response::Shard(ShardResponse {
-            response: Some(shard_response::Response::Spent(spent)),
+            response: Some(shard_response::Response::Spent(limiter.spend(spend))),
         })),
     })
 }
@@ -353,7 +346,7 @@ impl Peers for Script {
         request: Request,
     ) -> BoxFuture<'_, Result<Response, peer::Error>> {
         // Unless the test says otherwise, no limit is reached.
-        let allowed = || counted(&Meters::default(), &request);
+        let allowed = || counted(&KeyedRateLimiter::default(), &request);
         let answer = (self.answer)(node, &request).or_else(allowed);
         self.calls.lock().push((node, request));
         async move {

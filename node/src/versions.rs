@@ -8,7 +8,6 @@
 //! `CONTRIBUTING.md` shows how a format is changed.
 
 use roost_proto::storage::NodeRecord;
-use roost_proto::storage::command::Command;
 
 use crate::sabotage;
 
@@ -39,13 +38,6 @@ pub const CLIENT_WIRE: u32 = 1;
 #[must_use]
 pub fn feature_level() -> u32 {
     FEATURE_LEVEL + sabotage::levels_ahead()
-}
-
-/// The feature level that a replica needs to apply a command.
-#[must_use]
-pub fn level_of(_command: &Command) -> u32 {
-    // So far every command exists since the first level.
-    FEATURE_LEVEL_MIN
 }
 
 /// Whether this build applies commands of a level.
@@ -100,8 +92,6 @@ pub fn announced(record: NodeRecord) -> NodeRecord {
 
 #[cfg(test)]
 mod tests {
-    use roost_proto::storage::SweepIds;
-
     use super::*;
 
     #[test]
@@ -116,7 +106,7 @@ mod tests {
 
     #[test]
     fn commands_of_a_newer_level_are_not_understood() {
-        assert!(understands(level_of(&Command::SweepIds(SweepIds {}))));
+        assert!(understands(FEATURE_LEVEL));
         assert!(!understands(FEATURE_LEVEL + 1) && !understands(FEATURE_LEVEL_MIN - 1));
     }
 }

@@ -28,6 +28,27 @@ impl v1::Reference {
     }
 }
 
+impl storage::GroupEdit {
+    /// Whether the edit removes `user` and does nothing else.
+    #[must_use]
+    pub fn only_removes(&self, user: &str) -> bool {
+        *self
+            == Self {
+                remove: vec![user.to_owned()],
+                ..Self::default()
+            }
+    }
+}
+
+impl From<storage::outcome::Outcome> for storage::Outcome {
+    fn from(outcome: storage::outcome::Outcome) -> Self {
+        Self {
+            outcome: Some(outcome),
+            fan_out: None,
+        }
+    }
+}
+
 // The modules are nested like the packages, because generated code refers to other packages by relative path.
 mod roost {
     pub mod v1 {

@@ -112,7 +112,7 @@ spec:
           requests:
             cpu: 500m
             memory: 512Mi
-          # Three quarters are for sessions, and bound their number: 43,690 with 2 GiB.
+          # Three quarters are for sessions, and bound their number: 28,086 with 2 GiB.
           limits:
             memory: 2Gi
         securityContext:

@@ -12,6 +12,7 @@ use super::{Accounts, Identity, invalid};
 use crate::app_ids;
 use crate::auth::DeviceKey;
 use crate::auth::jwt::{self, Claims};
+use crate::limiter::Caller;
 use crate::router::refusal;
 use crate::shard::{TOKEN_LIFE_MAX_MS, check_expiry};
 use crate::types::{UserId, check_device_name};
@@ -37,8 +38,6 @@ impl Accounts {
         let claims = self.claims(&request.token).await?;
         check_times(&claims, (self.router.context.wall)())?;
         let user = app_ids::user(&claims.subject).map_err(invalid)?;
-        self.count_change(&self.without_device(user.clone()))
-            .await?;
         let command = command::Command::AddAppUser(AddAppUser {
             user: user.to_string(),
             name: shown_name(&claims.name),
@@ -49,7 +48,7 @@ impl Accounts {
                 expires_ms: claims.expires_ms,
             }),
         });
-        let added = self.add(&user, command).await?;
+        let added = self.add(Caller::User(user.clone()), &user, command).await?;
         Ok(TokenLoginResponse {
             user: user.to_string(),
             device: added.device,
@@ -73,7 +72,7 @@ impl Accounts {
             name: shown_name(name),
             device: None,
         });
-        self.change(user, add).await?;
+        self.propose(Caller::Trusted, user, add).await?;
         let Some(suspended) = suspended else {
             return Ok(());
         };
@@ -81,7 +80,7 @@ impl Accounts {
             user: user.to_string(),
             suspended,
         });
-        self.change(user, suspend).await
+        self.propose(Caller::Trusted, user, suspend).await
     }
 
     /// A user for whom the cluster itself acts.

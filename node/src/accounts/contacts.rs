@@ -10,14 +10,13 @@ use roost_proto::accounts::{
     SetContactRequest, SubscribeRequest,
 };
 use roost_proto::peer::{FindUsers, ReadContacts, ReadProfile, shard_request, shard_response};
-use roost_proto::storage::{Access, LookUp, SetContact, SetProfile, Subscribe, command};
-use roost_proto::v1::{Error, News, Subscription};
+use roost_proto::storage::{Access, SetContact, SetProfile, Subscribe, command};
+use roost_proto::v1::{Code, Error, News, Subscription};
 use tokio::time::timeout;
 
-use super::limits::PROFILES;
 use super::published::PROFILE;
 use super::{Accounts, Identity, invalid, phone, unexpected};
-use crate::router::refusal;
+use crate::limiter::Admitted;
 use crate::types::{ShardId, UserId};
 
 /// Phone numbers that are looked up in one call.
@@ -53,7 +52,7 @@ impl Accounts {
             user: by.user.to_string(),
             device: by.device,
         });
-        match self.ask(&by.user, request).await? {
+        match self.ask(by.caller(), &by.user, request).await? {
             shard_response::Response::Contacts(known) => Ok(ContactList {
                 contacts: known.contacts,
             }),
@@ -92,7 +91,7 @@ impl Accounts {
             groups: request.groups,
             removed: request.removed,
         });
-        self.change(&by.user, command).await
+        self.change(by, command).await
     }
 
     /// Agrees with a person on who sees when the other one is online.
@@ -110,7 +109,7 @@ impl Accounts {
             peer: peer.to_string(),
             step: request.step,
         });
-        self.change(&by.user, command).await
+        self.change(by, command).await
     }
 
     /// Which of these phone numbers have an account. Invalid numbers have none.
@@ -126,7 +125,6 @@ impl Accounts {
             return Err(invalid("at most 1,000 phone numbers are looked up at once"));
         }
         let country = phone::country(&request.country)?.or_else(|| phone::country_of(&by.user));
-        self.count_lookups(by, request.phones.len()).await?;
         let mut phones = Vec::new();
         let mut asked: BTreeMap<ShardId, BTreeSet<String>> = BTreeMap::new();
         for phone in request.phones {
@@ -136,18 +134,20 @@ impl Accounts {
                 phones.push((phone, user));
             }
         }
-        let within = self.router.context.request_timeout;
-        let answers = stream::iter(asked).map(|(shard, users)| {
-            let request = shard_request::Request::FindUsers(FindUsers {
+        let queries = asked.into_iter().map(|(shard, users)| {
+            let query = shard_request::Request::FindUsers(FindUsers {
                 users: users.into_iter().collect(),
                 by: by.user.to_string(),
             });
-            self.router.request(shard, request, within)
+            (shard, query)
         });
-        let mut answers = answers.buffer_unordered(ASKED_AT_ONCE);
+        let caller = by.caller();
+        let admitted = self.limiter.admit(&caller, queries.collect()).await?;
+        let answers: Vec<_> = admitted.into_iter().map(Admitted::send).collect();
+        let mut answers = stream::iter(answers).buffer_unordered(ASKED_AT_ONCE);
         let mut found = BTreeSet::new();
         while let Some(answer) = answers.next().await {
-            match answer.map_err(|error| refusal::from_router(&error))? {
+            match answer? {
                 shard_response::Response::FoundUsers(answer) => found.extend(answer.users),
                 _ => return Err(unexpected()),
             }
@@ -169,12 +169,12 @@ impl Accounts {
     /// `INVALID`; `TOO_MANY_REQUESTS` after too many profiles; `UNAVAILABLE` if the user's shard does not answer.
     pub async fn get_profile(&self, by: &Identity, user: &str) -> Result<Profile, Error> {
         let user = UserId::parse(user).map_err(invalid)?;
-        self.count_reading(by).await?;
-        self.read_profile(by, &user).await
+        let query = profile_query(by, &user);
+        profile_in(self.ask(by.caller(), &user, query).await?)
     }
 
     /// The profiles of several users. A user whose shard does not answer within [`PROFILES_WITHIN`] is left out, so that one shard holds
-    /// up no other. So are the rest when the answer has [`PICTURES_BYTES_MAX`].
+    /// up no other. So are the rest when the answer has [`PICTURES_BYTES_MAX`], and strangers while the caller's lookup budget is spent.
     ///
     /// # Errors
     /// `INVALID`; `TOO_MANY_REQUESTS` after too many profiles.
@@ -184,49 +184,30 @@ impl Accounts {
         }
         let users = users.iter().map(|user| UserId::parse(user));
         let users: Vec<UserId> = users.collect::<Result<_, _>>().map_err(invalid)?;
-        PROFILES.count(&self.router, by, users.len()).await?;
-        let answers = stream::iter(users).map(|user| async move {
-            let profile = timeout(PROFILES_WITHIN, self.read_profile(by, &user)).await;
-            (user, profile)
+        let query = |user| (self.router.shard_of(user), profile_query(by, user));
+        let (caller, queries) = (by.caller(), users.iter().map(query).collect());
+        let admitted = self.limiter.admit(&caller, queries).await?;
+        let reads = users.iter().zip(admitted).map(|(user, query)| async move {
+            (user, timeout(PROFILES_WITHIN, query.send()).await)
         });
-        let mut answers = answers.buffer_unordered(PROFILES_AT_ONCE);
-        let (mut found, mut bytes) = (Profiles::default(), 0);
+        let mut reads = stream::iter(reads.collect::<Vec<_>>()).buffer_unordered(PROFILES_AT_ONCE);
+        let (mut found, mut bytes, mut rejection) = (Profiles::default(), 0, None);
         while bytes < PICTURES_BYTES_MAX
-            && let Some((user, profile)) = answers.next().await
+            && let Some((user, response)) = reads.next().await
         {
-            if let Ok(Ok(profile)) = profile {
-                bytes += profile.picture.len();
-                found.profiles.insert(user.to_string(), profile);
+            match response.map(|response| response.and_then(profile_in)) {
+                Ok(Ok(profile)) => {
+                    bytes += profile.picture.len();
+                    found.profiles.insert(user.to_string(), profile);
+                }
+                Ok(Err(error)) if error.code() == Code::TooManyRequests => rejection = Some(error),
+                Ok(Err(_)) | Err(_) => {}
             }
         }
-        Ok(found)
-    }
-
-    async fn read_profile(&self, by: &Identity, user: &UserId) -> Result<Profile, Error> {
-        let request = shard_request::Request::ReadProfile(ReadProfile {
-            user: user.to_string(),
-            by: by.user.to_string(),
-        });
-        match self.ask(user, request).await? {
-            shard_response::Response::Profile(profile) => Ok(profile),
-            _ => Err(unexpected()),
+        match rejection {
+            Some(error) if found.profiles.is_empty() => Err(error),
+            _ => Ok(found),
         }
-    }
-
-    /// Counts a question about another user before it is carried out, so that a user cannot try all phone numbers.
-    ///
-    /// # Errors
-    /// `TOO_MANY_REQUESTS` after too many questions.
-    pub(crate) async fn count_reading(&self, by: &Identity) -> Result<(), Error> {
-        PROFILES.count(&self.router, by, 1).await
-    }
-
-    /// Counts phone numbers of which a user is about to learn whether they have an account.
-    ///
-    /// # Errors
-    /// `TOO_MANY_REQUESTS` after too many numbers.
-    pub(super) async fn count_lookups(&self, by: &Identity, numbers: usize) -> Result<(), Error> {
-        self.change(&by.user, look_up(by, numbers, false)).await
     }
 
     /// Sets what other people see of the user.
@@ -259,18 +240,23 @@ impl Accounts {
                 ..profile
             }),
         });
-        self.change(&by.user, command).await
+        self.change(by, command).await
     }
 }
 
-/// Counts phone numbers of which a user learns whether they have an account, or `has` learned it already.
-pub(crate) fn look_up(by: &Identity, numbers: usize, has: bool) -> command::Command {
-    command::Command::LookUp(LookUp {
-        user: by.user.to_string(),
-        numbers: u32::try_from(numbers).unwrap_or(u32::MAX),
-        question: rand::random(),
-        has_happened: has,
+fn profile_query(by: &Identity, user: &UserId) -> shard_request::Request {
+    shard_request::Request::ReadProfile(ReadProfile {
+        user: user.to_string(),
+        by: by.user.to_string(),
     })
+}
+
+fn profile_in(response: shard_response::Response) -> Result<Profile, Error> {
+    match response {
+        shard_response::Response::Profile(profile) => Ok(profile),
+        shard_response::Response::NoAccount(_) => Ok(Profile::default()),
+        _ => Err(unexpected()),
+    }
 }
 
 /// Refuses a picture, or the name of its type, that is too long.

@@ -16,6 +16,7 @@ use roost_proto::v1::{Code, Error};
 
 use super::{Accounts, Identity, draw_text, invalid, unexpected};
 use crate::auth::{Hash, PasswordKeys};
+use crate::limiter::Caller;
 use crate::push;
 use crate::router::refusal;
 use crate::shard::LINK_VALID_MS;
@@ -41,7 +42,7 @@ impl Accounts {
             by_device: by.device,
             code_hash: hash.to_vec().into(),
         });
-        self.change(&by.user, command).await?;
+        self.change(by, command).await?;
         Ok(LinkCode {
             code,
             valid_ms: LINK_VALID_MS,
@@ -69,7 +70,7 @@ impl Accounts {
             has_password: true,
             ..AddDevice::default()
         });
-        let added = self.add(&by.user, command).await?;
+        let added = self.add(by.caller(), &by.user, command).await?;
         Ok(PasswordDevice {
             device: added.device,
             password,
@@ -111,7 +112,7 @@ impl Accounts {
             new_name: request.new_name,
             by_device: by.device,
         });
-        self.change(&by.user, command).await
+        self.change(by, command).await
     }
 
     /// Lets a push service wake the calling device when a message waits for it, or ends that.
@@ -131,7 +132,7 @@ impl Accounts {
             service: request.service,
             token: request.token,
         });
-        self.change(&by.user, command).await
+        self.change(by, command).await
     }
 
     /// Removes a device of the account. Succeeds if it does not exist.
@@ -148,7 +149,7 @@ impl Accounts {
             name: request.name,
             by_device: by.device,
         });
-        self.change(&by.user, command).await
+        self.change(by, command).await
     }
 
     /// Blocks another user, or ends the block.
@@ -167,7 +168,7 @@ impl Accounts {
             peer: peer.to_string(),
             blocked: request.blocked,
         });
-        self.change(&by.user, command).await
+        self.change(by, command).await
     }
 
     /// The users that the account has blocked.
@@ -198,7 +199,7 @@ impl Accounts {
             lock_hash: self.code_hash(by, &request.lock),
             current_hash: self.code_hash(by, &request.current),
         });
-        self.change(&by.user, command).await
+        self.change(by, command).await
     }
 
     /// Erases the account.
@@ -218,7 +219,7 @@ impl Accounts {
             user: request.user,
             by_device: by.device,
         });
-        self.change(&by.user, command).await
+        self.change(by, command).await
     }
 
     /// The hash of a code that a person has entered; empty for none.
@@ -233,16 +234,21 @@ impl Accounts {
     }
 
     async fn read(&self, by: &Identity) -> Result<AccountState, Error> {
-        let account = Some(self.account(&by.user).await?).filter(|it| it.exists);
+        let account = self.account(by.caller(), &by.user).await?;
+        let account = Some(account).filter(|it| it.exists);
         account.ok_or_else(|| refusal::last(Code::NotFound, "the account was removed a moment ago"))
     }
 
     /// An account as its shard has it. Empty if there is none.
-    pub(super) async fn account(&self, user: &UserId) -> Result<AccountState, Error> {
+    pub(super) async fn account(
+        &self,
+        caller: Caller,
+        user: &UserId,
+    ) -> Result<AccountState, Error> {
         let request = shard_request::Request::ReadAccount(ReadAccount {
             user: user.to_string(),
         });
-        match self.ask(user, request).await? {
+        match self.ask(caller, user, request).await? {
             shard_response::Response::Account(account) => Ok(account),
             _ => Err(unexpected()),
         }

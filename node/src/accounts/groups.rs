@@ -38,7 +38,6 @@ impl Accounts {
             return Err(invalid("a group needs a name"));
         }
         let group = parse(&request.group)?;
-        self.count_lookups(by, request.members.len()).await?;
         let edit = GroupEdit {
             name,
             add: parsed(&request.members)?,
@@ -67,9 +66,6 @@ impl Accounts {
             check_picture(&new.picture, &new.picture_type)?;
         }
         let group = parse(&request.group)?;
-        if !request.add.is_empty() {
-            self.count_lookups(by, request.add.len()).await?;
-        }
         let edit = GroupEdit {
             name,
             add: parsed(&request.add)?,
@@ -144,7 +140,7 @@ impl Accounts {
             by: by.user.to_string(),
             action: Some(action),
         });
-        self.change(group, change).await
+        self.propose(by.caller(), group, change).await
     }
 
     /// A group with its members.
@@ -157,7 +153,7 @@ impl Accounts {
             group: group.to_owned(),
             by: by.user.to_string(),
         });
-        match self.ask(&id, request).await? {
+        match self.ask(by.caller(), &id, request).await? {
             shard_response::Response::Group(group) if group.members.is_empty() => {
                 let why = "there is no such group, or you are not a member";
                 Err(refusal::last(Code::NotFound, why))
@@ -182,7 +178,7 @@ impl Accounts {
             by: by.user.to_string(),
             seq: request.seq,
         });
-        match self.ask(&id, request).await? {
+        match self.ask(by.caller(), &id, request).await? {
             shard_response::Response::GroupTicks(ticks) if ticks.recipients == 0 => {
                 let why = "you have sent no such message to this group, or more than 30 days ago";
                 Err(refusal::last(Code::NotFound, why))
@@ -200,7 +196,7 @@ impl Accounts {
         let request = shard_request::Request::ReadGroups(ReadGroups {
             user: by.user.to_string(),
         });
-        match self.ask(&by.user, request).await? {
+        match self.ask(by.caller(), &by.user, request).await? {
             shard_response::Response::Groups(groups) => Ok(groups),
             _ => Err(unexpected()),
         }

@@ -7,9 +7,10 @@ use roost_proto::peer::{Authenticate, Authenticated, shard_request, shard_respon
 use roost_proto::storage::Device;
 use roost_proto::v1::{Code, Error};
 
-use super::limits::{CHANGES, Origin};
 use super::{Accounts, invalid, unexpected};
+use crate::admission::Budget;
 use crate::auth::SECRET_BYTES;
+use crate::limiter::{Caller, Origin};
 use crate::listener::Connection;
 use crate::router::refusal;
 use crate::types::{ShardId, UserId};
@@ -36,6 +37,26 @@ pub struct Identity {
     pub shard: ShardId,
     /// The device logs in with a password and cannot manage the account.
     pub has_password: bool,
+}
+
+impl Identity {
+    /// Returns the payer for this device's requests. Device 0 is the cluster acting for the user.
+    #[must_use]
+    pub fn caller(&self) -> Caller {
+        match self.device {
+            0 => Caller::Trusted,
+            _ => Caller::User(self.user.clone()),
+        }
+    }
+
+    /// Returns the identity with which the cluster acts for this user, free of charge.
+    #[must_use]
+    pub fn without_device(&self) -> Self {
+        Self {
+            device: 0,
+            ..self.clone()
+        }
+    }
 }
 
 impl Credential {
@@ -82,26 +103,28 @@ impl Accounts {
     ) -> Result<(Identity, Authenticated), Error> {
         let user = UserId::parse(&credential.user).map_err(invalid)?;
         if credential.key.len() != SECRET_BYTES {
-            let _ = self.limits.failed_logins.count(origin);
+            self.count_failed_login(origin).await;
             return Err(refusal::last(
                 Code::Unauthenticated,
                 "a device key is 32 bytes",
             ));
         }
+        let caller = Caller::Network(origin);
         let request = shard_request::Request::Authenticate(Authenticate {
             user: credential.user,
             device: credential.device,
             key: credential.key,
             // Others behind the same address may have the right key.
-            is_suspect: !self.limits.failed_logins.allows(origin),
+            is_suspect: self.limiter.check(&caller, Budget::FailedLogins).is_err(),
         });
-        let shard_response::Response::Authenticated(known) = self.ask(&user, request).await? else {
+        let shard_response::Response::Authenticated(known) =
+            self.ask(caller, &user, request).await?
+        else {
             return Err(unexpected());
         };
         if let Some(error) = known.error {
             if error.code() == Code::Unauthenticated {
-                // At the limit, the next logins are suspect.
-                let _ = self.limits.failed_logins.count(origin);
+                self.count_failed_login(origin).await;
             }
             return Err(error);
         }
@@ -114,15 +137,25 @@ impl Accounts {
         Ok((identity, known))
     }
 
+    pub(super) async fn count_failed_login(&self, origin: Origin) {
+        // A spent budget takes effect at the next login.
+        let caller = Caller::Network(origin);
+        drop(self.limiter.charge(&caller, Budget::FailedLogins, 1).await);
+    }
+
     /// The devices of a user that log in with a password, for edges whose clients do not send it. None for an unknown user.
     ///
     /// # Errors
     /// `UNAVAILABLE` if the shard does not answer.
-    pub(crate) async fn devices_with_password(&self, user: &str) -> Result<Vec<Device>, Error> {
+    pub(crate) async fn devices_with_password(
+        &self,
+        connection: &Connection,
+        user: &str,
+    ) -> Result<Vec<Device>, Error> {
         let Ok(user) = UserId::parse(user) else {
             return Ok(Vec::new());
         };
-        let mut devices = self.account(&user).await?.devices;
+        let mut devices = self.account(self.network(connection), &user).await?.devices;
         devices.retain(|device| !device.server_key.is_empty());
         Ok(devices)
     }
@@ -130,29 +163,19 @@ impl Accounts {
     /// As [`Accounts::log_in`], for a call that manages the account.
     ///
     /// # Errors
-    /// As [`Accounts::log_in`]; `FORBIDDEN` for a device that logs in with a password; `TOO_MANY_REQUESTS` after too many calls
-    /// of this user.
+    /// As [`Accounts::log_in`]; `FORBIDDEN` for a device that logs in with a password.
     pub async fn log_in_manager(
         &self,
         connection: &Connection,
         credential: Credential,
     ) -> Result<Identity, Error> {
         let (identity, _) = self.log_in(connection, credential).await?;
-        self.count_change(&identity).await?;
         if identity.has_password {
             let why = "a device that logs in with a password cannot manage the account";
             Err(refusal::last(Code::Forbidden, why))
         } else {
             Ok(identity)
         }
-    }
-
-    /// Counts a call about the user's own account, before it is carried out.
-    ///
-    /// # Errors
-    /// `TOO_MANY_REQUESTS` after too many calls of this user.
-    pub async fn count_change(&self, by: &Identity) -> Result<(), Error> {
-        CHANGES.count(&self.router, by, 1).await
     }
 }
 

@@ -6,11 +6,10 @@
 //! The functions take and return the messages of `roost.accounts.v1`, and errors as clients see them.
 
 mod app;
-pub(crate) mod contacts;
+mod contacts;
 mod devices;
 mod groups;
 mod key_set;
-mod limits;
 mod login;
 pub mod phone;
 pub(crate) mod published;
@@ -29,32 +28,30 @@ use roost_proto::v1::{Code, Error};
 
 use crate::auth::ClusterSecret;
 use crate::config::Sms;
+use crate::limiter::{Caller, Limiter, Origin};
 use crate::listener::Connection;
 use crate::router::{Router, refusal};
 use crate::types::UserId;
 use key_set::KeySet;
-use limits::{AddressLimits, Origin};
-
-pub(crate) use limits::is_public;
 
 pub use login::{Credential, Identity};
 
 /// The accounts of all users, as one node serves them.
 pub struct Accounts {
-    /// The way to every shard.
-    pub router: Arc<Router>,
+    pub(crate) router: Arc<Router>,
     sms: Sms,
-    limits: AddressLimits,
+    limiter: Arc<Limiter>,
     app_keys: Arc<KeySet>,
 }
 
 impl Accounts {
-    /// The accounts behind this router.
+    /// The accounts behind this limiter.
     #[must_use]
-    pub fn new(router: Arc<Router>) -> Self {
+    pub fn new(limiter: Arc<Limiter>) -> Self {
+        let router = Arc::clone(limiter.router());
         Self {
             sms: router.context.config.sms.clone(),
-            limits: AddressLimits::new(),
+            limiter,
             app_keys: KeySet::new(&router.context.config.app.keys),
             router,
         }
@@ -64,49 +61,54 @@ impl Accounts {
         self.router.placement().secret.clone()
     }
 
+    /// Returns the payer for a client that has not logged in.
+    fn network(&self, connection: &Connection) -> Caller {
+        Caller::Network(self.origin(connection))
+    }
+
     fn origin(&self, connection: &Connection) -> Origin {
         Origin::of(connection, &self.router.placement().secret)
     }
 
-    /// Asks the leader of the user's shard.
+    /// Sends a query to the leader of the shard of `user`, at the expense of `caller`.
     async fn ask(
         &self,
+        caller: Caller,
         user: &UserId,
         request: shard_request::Request,
     ) -> Result<shard_response::Response, Error> {
         let shard = self.router.shard_of(user);
-        let within = self.router.context.request_timeout;
-        let answer = self.router.request(shard, request, within).await;
-        answer.map_err(|error| refusal::from_router(&error))
+        self.limiter.query(&caller, shard, request).await
     }
 
-    /// Proposes a command to the user's shard. A refusal is an error.
+    /// Proposes a command that has no result to the shard of `user`, at the expense of `caller`.
     async fn propose(
         &self,
+        caller: Caller,
         user: &UserId,
         command: command::Command,
-    ) -> Result<outcome::Outcome, Error> {
+    ) -> Result<(), Error> {
         let shard = self.router.shard_of(user);
-        let within = self.router.context.request_timeout;
-        let answer = self.router.propose(shard, command, within).await;
-        let outcome = answer.map_err(|error| refusal::from_router(&error))?;
-        match outcome.outcome.ok_or_else(unexpected)? {
-            outcome::Outcome::Refused(error) => Err(error),
-            outcome => Ok(outcome),
-        }
-    }
-
-    /// Proposes a command that only has to be done.
-    async fn change(&self, user: &UserId, command: command::Command) -> Result<(), Error> {
-        match self.propose(user, command).await? {
+        match self.limiter.propose(caller, shard, command).await? {
             outcome::Outcome::Done(_) => Ok(()),
             _ => Err(unexpected()),
         }
     }
 
+    /// Proposes a change of the caller's own account.
+    async fn change(&self, by: &Identity, command: command::Command) -> Result<(), Error> {
+        self.propose(by.caller(), &by.user, command).await
+    }
+
     /// Proposes a command that adds a device.
-    async fn add(&self, user: &UserId, command: command::Command) -> Result<DeviceOutcome, Error> {
-        match self.propose(user, command).await? {
+    async fn add(
+        &self,
+        caller: Caller,
+        user: &UserId,
+        command: command::Command,
+    ) -> Result<DeviceOutcome, Error> {
+        let shard = self.router.shard_of(user);
+        match self.limiter.propose(caller, shard, command).await? {
             outcome::Outcome::Device(device) => Ok(device),
             _ => Err(unexpected()),
         }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use roost_proto::peer::{Published, ReadPublished, shard_request, shard_response};
-use roost_proto::storage::{Access, Publish, Retract, TopicOptions, command};
+use roost_proto::storage::{Access, FanOut, Publish, Retract, TopicOptions, command};
 use roost_proto::v1::{Error, News, signal};
 
 use super::signals::Audience;
@@ -61,7 +61,7 @@ impl Accounts {
             payload: item.payload,
             options,
         });
-        self.change(&by.user, command).await?;
+        self.change(by, command).await?;
         if !news.item.is_empty() {
             self.tell_news(by, news, known.unwrap_or(TOPIC_DEFAULT).access());
         }
@@ -94,7 +94,7 @@ impl Accounts {
             topic,
             item,
         });
-        self.change(&by.user, command).await?;
+        self.change(by, command).await?;
         self.tell_news(by, news, known.access());
         Ok(())
     }
@@ -134,8 +134,9 @@ impl Accounts {
             by: by.user.to_string(),
             ..wanted
         });
-        match self.ask(user, request).await? {
+        match self.ask(by.caller(), user, request).await? {
             shard_response::Response::Published(published) => Ok(published),
+            shard_response::Response::NoAccount(_) => Ok(Published::default()),
             _ => Err(unexpected()),
         }
     }
@@ -169,7 +170,8 @@ impl Accounts {
                 options: Some(TOPIC_PRIVATE),
             })
         };
-        self.change(&by.user, command).await
+        // The server decides when notes are written.
+        self.change(&by.without_device(), command).await
     }
 
     /// The device's note for itself. Empty if there is none.
@@ -187,21 +189,24 @@ impl Accounts {
         Ok(items.next().map_or_else(String::new, |item| item.payload))
     }
 
-    /// Tells the connected devices of all users who may read the news, in the background.
+    /// Tells the connected devices of all users who may read the news, in the background. While the
+    /// user's fan-out rate is in debt, the signals are dropped.
     pub(super) fn tell_news(&self, by: &Identity, news: News, access: Access) {
         let (router, by) = (Arc::clone(&self.router), by.clone());
+        let (limiter, user) = (Arc::clone(&self.limiter), by.user.clone());
         let stopping = router.context.shutdown.clone();
         let telling = async move {
             let Some(audience) = Audience::of(&router, &by).await else {
-                return;
+                return FanOut::default();
             };
             let audience = match access {
                 Access::Owner | Access::Unspecified => audience.alone(),
                 Access::Contacts | Access::Everybody => audience,
             };
             let news = signal::Signal::News(news);
-            audience.tell(&router, &by, &news, false).await;
+            audience.tell(&router, &by, &news, false).await
         };
+        let telling = async move { drop(limiter.broadcast(&user, telling).await) };
         tokio::spawn(async move { stopping.run_until_cancelled(telling).await });
     }
 }

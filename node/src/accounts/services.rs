@@ -5,9 +5,10 @@ use roost_proto::admin::ChangeServiceResponse;
 use roost_proto::storage::{ChangeService, Read, Right, Service, ServiceChange, command};
 use roost_proto::v1::{Code, Error, ReadMark};
 
-use super::limits::too_many;
 use super::{Accounts, Credential, Identity};
+use crate::admission::Budget;
 use crate::auth::Hash;
+use crate::limiter::{Caller, too_many};
 use crate::listener::Connection;
 use crate::router::refusal;
 use crate::types::UserId;
@@ -27,26 +28,30 @@ impl Accounts {
         token: &str,
         right: Right,
     ) -> Result<Identity, Error> {
-        let (origin, failed_logins) = (self.origin(connection), &self.limits.failed_logins);
-        if !failed_logins.allows(origin) {
-            let why = "too many logins have failed from this network address";
-            return Err(too_many("failed_logins", WRONG_TOKENS_PAUSE, why));
+        let (origin, budget) = (self.origin(connection), Budget::FailedLogins);
+        let caller = Caller::Network(origin);
+        if self.limiter.check(&caller, budget).is_err() {
+            return Err(too_many(&caller, budget, WRONG_TOKENS_PAUSE));
         }
-        let wrong = || {
-            let _ = failed_logins.count(origin);
+        let wrong = async || {
+            self.count_failed_login(origin).await;
             let why = "this needs the header `authorization: Bearer TOKEN`, with a valid token of `roost account token`";
-            refusal::last(Code::Unauthenticated, why)
+            Err(refusal::last(Code::Unauthenticated, why))
         };
         let name = token.rsplit_once('.').map(|(name, _)| name);
         let name = name.filter(|name| UserId::is_service(name));
-        let user = name.and_then(|name| UserId::parse(name).ok());
-        let by = self.without_device(user.ok_or_else(wrong)?);
-        let account = self.account(&by.user).await?;
+        let Some(user) = name.and_then(|name| UserId::parse(name).ok()) else {
+            return wrong().await;
+        };
+        let by = self.without_device(user);
+        let account = self.account(by.caller(), &by.user).await?;
         let hash = Some(Hash::of(token.as_bytes()));
-        let mut tokens = account.service.iter().flat_map(|service| &service.tokens);
-        let known = tokens.find(|known| Hash::stored(&known.hash) == hash);
-        let has_right = known.ok_or_else(wrong)?.rights().any(|own| own == right);
-        connection.has_logged_in();
+        let tokens = account.service.as_ref().map_or(&[][..], |it| &it.tokens);
+        let Some(known) = tokens.iter().find(|it| Hash::stored(&it.hash) == hash) else {
+            return wrong().await;
+        };
+        let has_right = known.rights().any(|own| own == right);
+        connection.trust();
         if account.suspended {
             return Err(refusal::last(Code::Suspended, "the service is suspended"));
         }
@@ -82,7 +87,7 @@ impl Accounts {
                 place: mark.place,
                 copies: known.has_other_devices,
             });
-            self.change(service, read)
+            self.change(&by, read)
         });
         join_all(marked).await.into_iter().collect()
     }
@@ -102,7 +107,7 @@ impl Accounts {
             key_hash: Hash::of(&key).as_bytes().to_vec().into(),
             change: Some(change),
         });
-        self.change(service, command).await
+        self.propose(Caller::Trusted, service, command).await
     }
 
     /// The tokens and the webhook of a service.
@@ -110,7 +115,7 @@ impl Accounts {
     /// # Errors
     /// `NOT_FOUND` for another account, `UNAVAILABLE` if its shard does not answer.
     pub async fn service(&self, user: &UserId) -> Result<ChangeServiceResponse, Error> {
-        let service = self.account(user).await?.service;
+        let service = self.account(Caller::Trusted, user).await?.service;
         let service: Service =
             service.ok_or_else(|| refusal::last(Code::NotFound, "no such service"))?;
         let salt = service.webhook.as_ref().map(|webhook| webhook.salt);

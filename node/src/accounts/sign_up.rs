@@ -1,30 +1,19 @@
 //! Sign-up by phone number and PIN, and with the code that another device shows.
 
-use std::time::Duration;
-
 use roost_proto::accounts::{
     LinkDeviceRequest, Registration, RequestPinRequest, RequestPinResponse, VerifyPinRequest,
 };
-use roost_proto::peer::{Limited, Spend};
-use roost_proto::storage::{
-    AddDevice, DeviceOutcome, Register, RequestPin, TakeText, command, outcome,
-};
+use roost_proto::storage::{AddDevice, DeviceOutcome, Register, RequestPin, command};
 use roost_proto::v1::{Code, Error};
 
-use super::limits::{self, Origin};
 use super::{Accounts, invalid, phone};
 use crate::auth::{ClusterSecret, DeviceKey, Hash, SECRET_BYTES};
-use crate::config::{Sms, SmsProvider};
+use crate::config::SmsProvider;
+use crate::limiter::Caller;
 use crate::listener::Connection;
-use crate::router::{self, refusal};
+use crate::router::refusal;
 use crate::shard::PIN_VALID_MS;
-use crate::types::{ShardId, UserId, check_device_name};
-
-/// Text messages that one network may ask for at once.
-const AT_ONCE_MAX: u64 = 30;
-
-/// Time limit for the shard that keeps the budget of text messages. A new leader is elected within this time.
-const LEDGER_WITHIN: Duration = Duration::from_secs(3);
+use crate::types::{UserId, check_device_name};
 
 impl Accounts {
     /// Sends a PIN to a phone number. The answer is the same whether or not the number has an account.
@@ -52,58 +41,20 @@ impl Accounts {
             ));
         }
         let origin = self.origin(connection);
-        let request = request_of(&request.secret);
-        let number = self.secret().number("text", &[&request]);
-        self.take_text(origin, number).await?;
         let command = command::Command::RequestPin(RequestPin {
             user: phone.to_string(),
-            request,
+            request: request_of(&request.secret),
             network: origin.network,
+            call: rand::random(),
         });
-        self.change(&phone, command).await?;
+        match self.propose(Caller::Network(origin), &phone, command).await {
+            // An earlier call with the same secret has sent the PIN.
+            Err(error) if error.code() == Code::AlreadyExists => {}
+            requested => requested?,
+        }
         Ok(RequestPinResponse {
             user: phone.to_string(),
             valid_ms: PIN_VALID_MS,
-        })
-    }
-
-    /// Takes one text message from the cluster's budget. The first shard keeps it, and counts what each network takes. While that shard has
-    /// no leader, the second one does so with a budget of its own. So a dead shard stops no sign-up, and costs at most a second budget.
-    pub(super) async fn take_text(&self, origin: Origin, request: u64) -> Result<(), Error> {
-        let has_another = self.router.placement().shards > 1;
-        let taken = match self.take_text_at(ShardId(0), origin, request).await {
-            Err(router::Error::Unavailable { .. }) if has_another => {
-                self.take_text_at(ShardId(1), origin, request).await
-            }
-            taken => taken,
-        };
-        taken.map_err(|error| refusal::from_router(&error))?
-    }
-
-    async fn take_text_at(
-        &self,
-        shard: ShardId,
-        origin: Origin,
-        request: u64,
-    ) -> Result<Result<(), Error>, router::Error> {
-        if origin.is_limited {
-            let wait = self
-                .router
-                .spend(
-                    shard,
-                    of_network(&self.router.context.settings().sms, origin),
-                )
-                .await?;
-            if !wait.is_zero() {
-                let why = "too many calls from this network address";
-                return Ok(Err(limits::too_many("sign_ups", wait, why)));
-            }
-        }
-        let command = command::Command::TakeText(TakeText { request });
-        let taken = self.router.propose(shard, command, LEDGER_WITHIN).await?;
-        Ok(match taken.outcome {
-            Some(outcome::Outcome::Refused(error)) => Err(error),
-            _ => Ok(()),
         })
     }
 
@@ -118,9 +69,14 @@ impl Accounts {
     ) -> Result<Registration, Error> {
         let user = UserId::parse(&request.user).map_err(invalid)?;
         let key_hash = new_device(&request.device_name, &request.key, &request.server_key)?;
-        self.limits.pins.count(self.origin(connection))?;
         let command = register(&self.secret(), request, key_hash);
-        let added = self.add(&user, command::Command::Register(command)).await?;
+        let added = self
+            .add(
+                self.network(connection),
+                &user,
+                command::Command::Register(command),
+            )
+            .await?;
         Ok(registration(added))
     }
 
@@ -135,7 +91,6 @@ impl Accounts {
     ) -> Result<Registration, Error> {
         let user = UserId::parse(&request.user).map_err(invalid)?;
         let key_hash = new_device(&request.device_name, &request.key, &request.server_key)?;
-        self.limits.links.count(self.origin(connection))?;
         let code = plain(&request.code);
         let command = command::Command::AddDevice(AddDevice {
             user: request.user,
@@ -149,21 +104,8 @@ impl Accounts {
                 .into(),
             ..AddDevice::default()
         });
-        Ok(registration(self.add(&user, command).await?))
-    }
-}
-
-/// One text message of a network's share: a tenth of the day's budget, of which a few may be asked for at once.
-fn of_network(sms: &Sms, origin: Origin) -> Spend {
-    const DAY_US: u64 = 86_400_000_000;
-    let share = (sms.per_day_max / 10).max(1);
-    let cost_us = DAY_US / share;
-    Spend {
-        who: origin.network,
-        limited: Limited::SignUps.into(),
-        cost_us,
-        burst_us: cost_us * share.min(AT_ONCE_MAX),
-        has_happened: false,
+        let added = self.add(self.network(connection), &user, command).await?;
+        Ok(registration(added))
     }
 }
 

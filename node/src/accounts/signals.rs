@@ -5,7 +5,9 @@
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
+use prost::Message as _;
 use roost_proto::peer::{ReadAccount, ReadContacts, SignalRequest, shard_request, shard_response};
+use roost_proto::storage::FanOut;
 use roost_proto::v1::{Contact, Presence, Signal, signal};
 
 use super::Identity;
@@ -62,14 +64,14 @@ impl Audience {
     }
 
     /// Tells every contact that may see when the user is online, and the user's other devices. With `asks`, they answer with their
-    /// own presence. Blocked contacts see the user offline, and get no news.
+    /// own presence. Blocked contacts see the user offline, and get no news. Returns the number and size of the signals.
     pub(crate) async fn tell(
         self,
         router: &Router,
         by: &Identity,
         said: &signal::Signal,
         asks: bool,
-    ) {
+    ) -> FanOut {
         // The device itself also hears of what it has published.
         let is_presence = matches!(said, signal::Signal::Presence(_));
         let own = (by.user.to_string(), Some(said.clone()), asks);
@@ -84,11 +86,19 @@ impl Audience {
             let is_needed = shown.is_some() || asks;
             is_needed.then_some((contact.user, shown, asks))
         });
-        stream::iter(own.into_iter().chain(signals))
-            .for_each_concurrent(TOLD_AT_ONCE, async |(to, said, asks)| {
-                send(router, request(by, to, said, asks)).await;
+        let mut fan_out = FanOut::default();
+        let requests = own.into_iter().chain(signals).map(|(to, said, asks)| {
+            let request = request(by, to, said, asks);
+            fan_out.entries += 1;
+            fan_out.bytes += request.encoded_len() as u64;
+            request
+        });
+        stream::iter(requests)
+            .for_each_concurrent(TOLD_AT_ONCE, async |request| {
+                send(router, request).await;
             })
             .await;
+        fan_out
     }
 }
 

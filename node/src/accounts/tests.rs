@@ -1,7 +1,5 @@
 #![allow(clippy::unwrap_used)]
 
-use std::time::Duration;
-
 use roost_proto::accounts::{
     AddPasswordDeviceRequest, LinkDeviceRequest, RequestPinRequest, VerifyPinRequest,
 };
@@ -13,8 +11,7 @@ use roost_proto::storage::Done;
 use super::*;
 use crate::auth::{Hash, PasswordKeys};
 use crate::config::SmsProvider;
-use crate::limits::Meters;
-use crate::testing::{SHARD, Script, answered, command_of, counted, router, router_of};
+use crate::testing::{SHARD, Script, answered, command_of, router};
 
 const ANN: &str = "+4915100000001";
 
@@ -25,7 +22,7 @@ fn accounts(script: &Arc<Script>) -> Accounts {
             provider: SmsProvider::Webhook,
             ..Sms::default()
         },
-        ..Accounts::new(router(script))
+        ..Accounts::new(Limiter::new(router(script), &Default::default()))
     }
 }
 
@@ -35,6 +32,7 @@ fn willing() -> Arc<Script> {
             answered(outcome::Outcome::Device(DeviceOutcome {
                 device: 1,
                 incarnation: 1,
+                is_pin_verified: false,
             }))
         }
         _ => answered(outcome::Outcome::Done(Done { more: false })),
@@ -123,40 +121,6 @@ async fn only_some_countries_sign_up() {
         Some(Code::NoSignUp)
     );
     assert_eq!(script.proposed().len(), 2, "one text, for one request");
-}
-
-/// Goal: strangers at one address leave the day's text messages to others. Method: calls every minute for a day, while the first shard has
-/// a leader, and while only the second one has.
-#[tokio::test(start_paused = true)]
-async fn a_network_cannot_use_up_the_days_text_messages() {
-    for silent in [None, Some(0)] {
-        let meters = Meters::default();
-        let script = Script::new(move |_, request| {
-            let shard = match &request.request {
-                Some(request::Request::Shard(request)) => Some(request.shard),
-                _ => None,
-            };
-            let done = || answered(outcome::Outcome::Done(Done { more: false }));
-            if shard == silent {
-                None
-            } else {
-                counted(&meters, request).or_else(done)
-            }
-        });
-        let accounts = Accounts::new(router_of(2, &Arc::new(script)));
-        let secret = accounts.secret();
-        let [stranger, other] =
-            ["192.0.2.1", "192.0.2.2"].map(|from| Origin::at(from.parse().unwrap(), &secret));
-        let mut taken = 0;
-        for minute in 0..24 * 60 {
-            while accounts.take_text(stranger, minute).await.is_ok() {
-                taken += 1;
-            }
-            tokio::time::sleep(Duration::from_secs(60)).await;
-        }
-        assert!((100..=145).contains(&taken), "{taken} of 1,000");
-        assert_eq!(accounts.take_text(other, 1).await, Ok(()));
-    }
 }
 
 /// Goal: the new device's command has the hash that the old device's command has left, however a person types the code.

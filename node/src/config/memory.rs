@@ -7,8 +7,9 @@ use std::sync::LazyLock;
 
 /// Where control groups are mounted.
 const CONTROL_GROUPS: &str = "/sys/fs/cgroup";
-/// Memory of a session with TLS. Measured: 34 KB.
-const SESSION_BYTES: u64 = 36 << 10;
+/// Memory of an idle session with TLS on the most expensive transport, XMPP, which takes 52 KiB.
+/// `chaos-tests/tests/process/abuse/memory.rs` measures all transports against this value.
+const SESSION_BYTES: u64 = 56 << 10;
 /// The most sessions that follow from the memory. More need a setting, and more open files.
 const SESSIONS_MAX: u64 = 100_000;
 
@@ -59,8 +60,8 @@ mod tests {
     #[test]
     fn a_container_accepts_as_many_sessions_as_fit() {
         for (memory, sessions) in [
-            (512 << 20, 10_922),
-            (2 << 30, 43_690),
+            (512 << 20, 7_021),
+            (2 << 30, 28_086),
             (64 << 30, 100_000),
             (0, 1),
         ] {

@@ -305,7 +305,7 @@ section! {
     /// Clients' sessions.
     Session {
         /// Sessions on this node. Beyond it, new clients are told to connect to another node. By default they take three quarters
-        /// of the memory that the process may use, at 36 KiB each.
+        /// of the memory that the process may use, at 56 KiB each.
         sessions_max: usize = memory::sessions(), within 1..=10_000_000;
         /// Messages that one user's sessions may send in a second, on all nodes together, and ten times as many at once after a
         /// pause. Further ones get the retryable `OVERLOADED` with the time to wait. 0: no limit.

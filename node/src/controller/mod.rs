@@ -263,6 +263,7 @@ impl Controller {
         match self.router.propose(ShardId::META, update, TICK).await {
             Ok(Outcome {
                 outcome: Some(outcome::Outcome::Done(_)),
+                ..
             }) => {
                 tracing::info!(
                     name = record.name,

@@ -62,17 +62,6 @@ impl AccountsService {
         Ok((accounts, by, request.into_inner()))
     }
 
-    /// As [`AccountsService::manager`], also for a device that logs in with a password.
-    async fn member<T>(
-        &self,
-        request: Request<T>,
-    ) -> Result<(&accounts::Accounts, Identity, T), Status> {
-        let (accounts, by, request) = self.device(request).await?;
-        let counted = accounts.count_change(&by).await;
-        counted.map_err(|error| status_of(&error))?;
-        Ok((accounts, by, request))
-    }
-
     /// Logs in the device that makes a call.
     async fn device<T>(
         &self,
@@ -151,7 +140,7 @@ impl Accounts for AccountsService {
         &self,
         request: Request<SetPushTargetRequest>,
     ) -> Result<Response<SetPushTargetResponse>, Status> {
-        let (accounts, by, request) = self.member(request).await?;
+        let (accounts, by, request) = self.device(request).await?;
         let set = accounts.set_push_target(&by, request).await;
         answer(set.map(|()| SetPushTargetResponse {}))
     }
@@ -178,7 +167,7 @@ impl Accounts for AccountsService {
         &self,
         request: Request<SetBlockedRequest>,
     ) -> Result<Response<SetBlockedResponse>, Status> {
-        let (accounts, by, request) = self.member(request).await?;
+        let (accounts, by, request) = self.device(request).await?;
         let set = accounts.set_blocked(&by, request).await;
         answer(set.map(|()| SetBlockedResponse {}))
     }
@@ -187,7 +176,7 @@ impl Accounts for AccountsService {
         &self,
         request: Request<ListBlockedRequest>,
     ) -> Result<Response<BlockedList>, Status> {
-        let (accounts, by, _) = self.member(request).await?;
+        let (accounts, by, _) = self.device(request).await?;
         answer(accounts.list_blocked(&by).await)
     }
 
@@ -195,7 +184,7 @@ impl Accounts for AccountsService {
         &self,
         request: Request<ListContactsRequest>,
     ) -> Result<Response<ContactList>, Status> {
-        let (accounts, by, _) = self.member(request).await?;
+        let (accounts, by, _) = self.device(request).await?;
         answer(accounts.list_contacts(&by).await)
     }
 
@@ -203,7 +192,7 @@ impl Accounts for AccountsService {
         &self,
         request: Request<SetContactRequest>,
     ) -> Result<Response<SetContactResponse>, Status> {
-        let (accounts, by, request) = self.member(request).await?;
+        let (accounts, by, request) = self.device(request).await?;
         let set = accounts.set_contact(&by, request).await;
         answer(set.map(|()| SetContactResponse {}))
     }
@@ -212,7 +201,7 @@ impl Accounts for AccountsService {
         &self,
         request: Request<SubscribeRequest>,
     ) -> Result<Response<SubscribeResponse>, Status> {
-        let (accounts, by, request) = self.member(request).await?;
+        let (accounts, by, request) = self.device(request).await?;
         let told = accounts.subscribe(&by, request).await;
         answer(told.map(|()| SubscribeResponse {}))
     }
@@ -245,7 +234,7 @@ impl Accounts for AccountsService {
         &self,
         request: Request<Profile>,
     ) -> Result<Response<SetProfileResponse>, Status> {
-        let (accounts, by, profile) = self.member(request).await?;
+        let (accounts, by, profile) = self.device(request).await?;
         let set = accounts.set_profile(&by, profile).await;
         answer(set.map(|()| SetProfileResponse {}))
     }
@@ -254,7 +243,7 @@ impl Accounts for AccountsService {
         &self,
         request: Request<CreateGroupRequest>,
     ) -> Result<Response<Group>, Status> {
-        let (accounts, by, request) = self.member(request).await?;
+        let (accounts, by, request) = self.device(request).await?;
         answer(accounts.create_group(&by, request).await)
     }
 
@@ -262,7 +251,7 @@ impl Accounts for AccountsService {
         &self,
         request: Request<ChangeGroupRequest>,
     ) -> Result<Response<ChangeGroupResponse>, Status> {
-        let (accounts, by, request) = self.member(request).await?;
+        let (accounts, by, request) = self.device(request).await?;
         let changed = accounts.change_group(&by, request).await;
         answer(changed.map(|()| ChangeGroupResponse {}))
     }
@@ -271,7 +260,7 @@ impl Accounts for AccountsService {
         &self,
         request: Request<CreateGroupInviteRequest>,
     ) -> Result<Response<GroupInvite>, Status> {
-        let (accounts, by, request) = self.member(request).await?;
+        let (accounts, by, request) = self.device(request).await?;
         answer(accounts.create_group_invite(&by, &request.group).await)
     }
 
@@ -279,7 +268,7 @@ impl Accounts for AccountsService {
         &self,
         request: Request<JoinGroupRequest>,
     ) -> Result<Response<Group>, Status> {
-        let (accounts, by, request) = self.member(request).await?;
+        let (accounts, by, request) = self.device(request).await?;
         answer(accounts.join_group(&by, request).await)
     }
 

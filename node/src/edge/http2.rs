@@ -14,8 +14,9 @@ use tonic::service::Routes;
 use crate::listener::http2::Http2;
 use crate::listener::{KEEP_ALIVE_INTERVAL, Listener};
 
-/// Maximum number of open calls on one connection. A gateway with more sessions opens more connections.
-const STREAMS_MAX: u32 = 4096;
+/// Maximum number of streams of one connection. A gateway with more sessions opens more connections.
+/// A burst of streams takes 1.5 KiB each until the connection ends, even if all are rejected.
+const STREAMS_MAX: u32 = 512;
 
 /// A connection that answers no ping for this long is closed. A phone that changes between networks needs some of it.
 pub(super) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -32,7 +33,6 @@ pub(crate) async fn serve(
         .timer(TokioTimer::new())
         .keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
-        // A gateway may have many sessions on one connection; `session.sessions_max` bounds them.
         .max_concurrent_streams(STREAMS_MAX)
         // The table shortens the headers of later calls, but a session is a single call.
         .header_table_size(0);
@@ -68,16 +68,15 @@ mod tests {
     use tonic_health::pb::health_client::HealthClient;
 
     use super::*;
-    use crate::listener::{Bounds, Connection, STRANGERS_REQUESTS_MAX};
+    use crate::listener::{Bounds, Connection, REQUESTS_MAX, STRANGERS_REQUESTS_MAX};
 
     /// Time-out for steps that must not wait for anything.
     const SOON: Duration = Duration::from_secs(10);
 
-    /// Goal: a stranger cannot take the memory of a node with streams that never end, and a gateway can have any number of sessions
-    /// on one connection. Method: more open calls than hyper's default of 200, without a login and after one. The listener ends
-    /// when the calls have ended.
+    /// Goal: streams that never end are limited, also after a login. The listener ends when the
+    /// calls have ended.
     #[tokio::test]
-    async fn a_connection_carries_hundreds_of_calls_after_its_login() {
+    async fn a_connection_has_few_open_calls_before_and_after_its_login() {
         const CALLS: usize = 300;
         let bounds = Bounds {
             connections_max: 1,
@@ -99,12 +98,12 @@ mod tests {
         let channel = Endpoint::from_shared(server).unwrap().connect().await;
         let mut client = HealthClient::new(channel.unwrap());
         let mut open = Vec::new();
-        for expected in [STRANGERS_REQUESTS_MAX as usize, CALLS] {
+        for expected in [STRANGERS_REQUESTS_MAX, REQUESTS_MAX] {
             for _ in 0..CALLS {
                 let call = client.watch(HealthCheckRequest::default());
                 open.extend(timeout(SOON, call).await.expect("no delay"));
             }
-            assert_eq!(open.len(), expected);
+            assert_eq!(open.len(), expected as usize);
             open.clear();
             // One of the calls that have just ended is still counted until the node has seen its end.
             let log_in = async || {

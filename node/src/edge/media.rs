@@ -21,11 +21,11 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::requests::{Refused, accounts, enter, files};
+use super::requests::{Refused, enter, files};
 use crate::accounts::Identity;
 use crate::blobs::BLOCK_BYTES;
 use crate::gate::Gate;
-use crate::listener::{Connection, network_of};
+use crate::listener::Connection;
 use crate::media::{File, Media, NewFile, Purpose, Transfer, Writer};
 use crate::router::refusal;
 
@@ -41,8 +41,6 @@ const OFFSET_STREAM: &str = "application/offset+octet-stream";
 const GATHERED_BYTES: usize = BLOCK_BYTES / 2;
 /// Blocks of a download that are read at the same time.
 const READ_AHEAD: usize = 2;
-/// Providers give a customer up to this part of an IPv6 address.
-const CUSTOMER_BITS: u32 = 48;
 /// A client that sends or reads nothing for this long has to continue with a new request.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
@@ -97,14 +95,6 @@ impl Link {
         connection.has_logged_in();
         Ok(found)
     }
-
-    /// Counts a transfer by this link. Many people may have it, so each address has its own bound.
-    fn transfer(&self, media: &Media, connection: &Connection) -> Result<Transfer, Refused> {
-        let network = connection
-            .address
-            .map(|address| network_of(address, CUSTOMER_BITS));
-        Ok(media.transfer(format!("{} {network:?}", self.owner))?)
-    }
 }
 
 /// Pages of other hosts may use links, because they contain their own proof.
@@ -127,7 +117,7 @@ async fn download_linked(
 ) -> Result<impl IntoResponse, Refused> {
     let media = files(&gate)?;
     let (file, _) = link.follow(media, Purpose::Download, &connection).await?;
-    let transfer = link.transfer(media, &connection)?;
+    let transfer = media.transfer_by_link(&link.owner, &connection)?;
     let content = content_of(media, file, transfer, &headers).await?;
     Ok(([FOR_ALL], content))
 }
@@ -144,7 +134,7 @@ async fn upload_linked(
     if file.row.is_whole {
         return Ok((StatusCode::FORBIDDEN, [FOR_ALL]));
     }
-    let _transfer = link.transfer(media, &connection)?;
+    let _transfer = media.transfer_by_link(&link.owner, &connection)?;
     let mut writer = media.write(by, file, 0);
     take(&mut writer, body).await?;
     if !writer.is_complete() {
@@ -184,7 +174,6 @@ async fn create(
     headers: HeaderMap,
 ) -> Result<impl IntoResponse, Refused> {
     let (by, media) = enter(&gate, &connection, &headers).await?;
-    accounts(&gate)?.count_change(&by).await?;
     let size = number(&headers, &LENGTH);
     let size = size.ok_or_else(|| invalid("an upload needs the header Upload-Length"))?;
     let about = metadata(&headers).ok_or_else(|| invalid("Upload-Metadata cannot be read"))?;
@@ -241,7 +230,7 @@ async fn append(
     if number(&headers, &OFFSET) != Some(stored) {
         return Ok((StatusCode::CONFLICT, [(OFFSET, stored.to_string())]).into_response());
     }
-    let _transfer = media.transfer(by.user.to_string())?;
+    let _transfer = media.transfer(by.user.to_string(), &connection)?;
     let mut writer = media.write(by, file, stored);
     take(&mut writer, body).await?;
     let offset = writer.offset;
@@ -331,7 +320,7 @@ async fn download(
 ) -> Result<Response, Refused> {
     let (by, media) = enter(&gate, &connection, &headers).await?;
     let file = media.find(&by, &owner, &id).await?;
-    let transfer = media.transfer(by.user.to_string())?;
+    let transfer = media.transfer(by.user.to_string(), &connection)?;
     content_of(media, file, transfer, &headers).await
 }
 

@@ -20,7 +20,7 @@ pub(super) fn files(gate: &Gate) -> Result<&Arc<Media>, Refused> {
     gate.media().ok_or_else(early)
 }
 
-pub(super) fn accounts(gate: &Gate) -> Result<&Accounts, Refused> {
+fn accounts(gate: &Gate) -> Result<&Accounts, Refused> {
     Ok(&sessions(gate)?.accounts)
 }
 

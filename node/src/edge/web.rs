@@ -12,7 +12,9 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Json, Router, middleware};
+use hyper::body::Incoming;
 use hyper::server::conn::http1::Builder;
+use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use roost_proto::accounts::accounts_server::AccountsServer;
 use rustls::ServerConfig;
@@ -33,7 +35,9 @@ use super::accounts::{ACCOUNT_BYTES_MAX, AccountsService};
 use super::requests::Refused;
 use super::{api, frames, media, public_url, requests};
 use crate::gate::Gate;
-use crate::listener::{self, Connection, ConnectionPermit, Listener, STRANGERS_BYTES_MAX};
+use crate::listener::{
+    self, Backpressure, Connection, ConnectionPermit, Listener, STRANGERS_BYTES_MAX,
+};
 use crate::push;
 use crate::xmpp::XmppServer;
 
@@ -46,6 +50,13 @@ const CONTENT_POLICY: &str = "default-src 'self'; img-src 'self' data: blob:; me
 const SESSION: &str = "/session";
 /// The path of XMPP over WebSocket.
 const WEBSOCKET: &str = "/xmpp-websocket";
+
+/// Size of a WebSocket's buffers, which grow for larger messages. Most WebSockets are idle, and the
+/// default is 128 KiB.
+const SOCKET_BUFFER_BYTES: usize = 2 * 1024;
+
+/// Maximum size of the head of a request.
+const HEAD_BYTES_MAX: usize = 64 * 1024;
 
 /// What the requests of this port need.
 #[derive(Clone)]
@@ -108,6 +119,7 @@ pub(crate) async fn serve(
         xmpp,
         push_key: push_key.into(),
     });
+    let routes = Routes::from(routes).prepare();
     let tls = tls.map(TlsAcceptor::from);
     let connections = TaskTracker::new();
     let stopped = stopping.clone();
@@ -132,17 +144,22 @@ pub(crate) async fn serve(
     connections.wait().await;
 }
 
-async fn answer<S>(stream: S, permit: Arc<ConnectionPermit>, routes: Router)
+async fn answer<S>(stream: S, permit: Arc<ConnectionPermit>, routes: Routes)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let sockets = Sockets::default();
     let _ended = sockets.ended.clone().drop_guard();
-    let stream = sockets.bounded(stream);
-    let routes = routes.layer(Extension(sockets.clone()));
-    let requests = listener::requests(Routes::from(routes), Arc::clone(&permit), None);
+    let stream = sockets.bounded(Backpressure::new(stream));
+    let requests = listener::requests(routes, Arc::clone(&permit), None);
+    // A layer on the router would copy every route for each connection.
+    let of_requests = sockets.clone();
+    let requests = service_fn(move |mut request: Request<Incoming>| {
+        request.extensions_mut().insert(of_requests.clone());
+        requests.call(request)
+    });
     let mut http1 = Builder::new();
-    http1.timer(TokioTimer::new());
+    http1.timer(TokioTimer::new()).max_buf_size(HEAD_BYTES_MAX);
     let serving = http1.serve_connection(TokioIo::new(stream), requests);
     if let Err(error) = serving.with_upgrades().await {
         tracing::debug!(%error, "a connection broke");
@@ -289,10 +306,7 @@ async fn session(
     let sessions = Arc::clone(requests::sessions(&web.gate)?);
     let bytes_max = frames::bytes_max(&web.gate.context.config.queue);
     let is_open = sockets.register(&connection);
-    let upgrade = upgrade
-        .max_message_size(bytes_max)
-        .max_frame_size(bytes_max);
-    Ok(upgrade.on_upgrade(async move |socket| {
+    Ok(limited(upgrade, bytes_max).on_upgrade(async move |socket| {
         let serving = frames::serve(socket, &sessions, connection, sockets.ended.clone());
         sockets.ended.run_until_cancelled(serving).await;
         drop(is_open);
@@ -308,14 +322,20 @@ async fn websocket(
     let bytes_max = web.xmpp.stanza_bytes_max();
     let upgrade = upgrade.protocols(["xmpp"]);
     let is_open = sockets.register(&connection);
+    limited(upgrade, bytes_max).on_upgrade(async move |socket| {
+        let serving = web.xmpp.serve_web(socket, connection);
+        sockets.ended.run_until_cancelled(serving).await;
+        drop(is_open);
+    })
+}
+
+/// Limits a WebSocket to messages of `bytes_max`, and to small buffers.
+fn limited(upgrade: WebSocketUpgrade, bytes_max: usize) -> WebSocketUpgrade {
     upgrade
         .max_message_size(bytes_max)
         .max_frame_size(bytes_max)
-        .on_upgrade(async move |socket| {
-            let serving = web.xmpp.serve_web(socket, connection);
-            sockets.ended.run_until_cancelled(serving).await;
-            drop(is_open);
-        })
+        .read_buffer_size(SOCKET_BUFFER_BYTES)
+        .write_buffer_size(SOCKET_BUFFER_BYTES)
 }
 
 /// The relation of the link to the WebSocket (XEP-0156).

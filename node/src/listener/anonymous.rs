@@ -1,4 +1,4 @@
-//! Connections that have not logged in: how long they may be silent, and which one is closed to make room.
+//! Connections that are not pinned: how long they may be silent, and which one is closed to make room.
 //!
 //! The network with the most anonymous connections loses one. So no network can take the room of others, while
 //! thousands of clients behind one proxy may use all free room. Within a network, a silent connection is closed first,
@@ -29,6 +29,8 @@ type Size = (usize, Reverse<(bool, u64)>, IpAddr);
 #[derive(Debug, Default)]
 pub(super) struct Anonymous {
     connections: BTreeMap<u64, Connection>,
+    /// The pinned connections with their numbers of pins. They are not in the other tables.
+    pinned: BTreeMap<u64, (u32, Connection)>,
     /// The connections of each network: whether each has made a valid request, and its id. Ids rise with time.
     networks: BTreeMap<IpAddr, BTreeSet<(bool, u64)>>,
     /// The networks by their number of connections.
@@ -57,13 +59,38 @@ impl Anonymous {
         self.connections.insert(id, connection);
     }
 
-    /// Forgets a connection: it has logged in, or it is closed.
+    /// Forgets a connection that is closed, or is about to be.
     pub(super) fn remove(&mut self, id: u64) -> Option<AbortHandle> {
+        self.pinned.remove(&id);
+        self.take(id)?.task
+    }
+
+    pub(super) fn pin(&mut self, id: u64) {
+        if let Some((pins, _)) = self.pinned.get_mut(&id) {
+            *pins = pins.saturating_add(1);
+        } else if let Some(connection) = self.take(id) {
+            self.pinned.insert(id, (1, connection));
+        }
+    }
+
+    pub(super) fn unpin(&mut self, id: u64) {
+        match self.pinned.remove(&id) {
+            Some((1, mut connection)) => {
+                (connection.since, connection.has_asked) = (Instant::now(), true);
+                self.change_network(connection.network, |ids| ids.insert((true, id)));
+                self.connections.insert(id, connection);
+            }
+            Some((pins, connection)) => drop(self.pinned.insert(id, (pins - 1, connection))),
+            None => {}
+        }
+    }
+
+    fn take(&mut self, id: u64) -> Option<Connection> {
         let connection = self.connections.remove(&id)?;
         self.change_network(connection.network, |ids| {
             ids.remove(&(connection.has_asked, id))
         });
-        connection.task
+        Some(connection)
     }
 
     pub(super) fn has_asked(&mut self, id: u64) {
@@ -89,7 +116,8 @@ impl Anonymous {
     }
 
     pub(super) fn is_served_by(&mut self, id: u64, task: AbortHandle) {
-        if let Some(connection) = self.connections.get_mut(&id) {
+        let pinned = self.pinned.get_mut(&id).map(|(_, connection)| connection);
+        if let Some(connection) = self.connections.get_mut(&id).or(pinned) {
             connection.task = Some(task);
         }
     }

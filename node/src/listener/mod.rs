@@ -1,18 +1,20 @@
 //! A port of the node. It accepts and counts connections, and closes silent ones. When there is no room, it also closes
-//! others that have not logged in.
+//! others that have no session.
 //!
-//! Each port has a maximum number of open connections, so that clients never use up the files that the store needs. A
-//! connection is *anonymous* until it has logged in with a device's key, the admin token or the cluster's token.
+//! Each port has a maximum number of open connections, so that clients never use up the files that
+//! the store needs. A connection that makes no valid request within
+//! [`Bounds::first_request_within`] is closed, whatever bytes it has sent.
 //!
-//! A connection that makes no valid request within [`Bounds::first_request_within`] is closed, whatever bytes it has sent.
-//! At the maximum, a new connection replaces an anonymous one ([`anonymous`] chooses which); if there is none, the new one
-//! is closed. A connection that has logged in is never closed to make room, and needs no task or timer of its own here.
-//! [`requests`] limits what an anonymous connection can take of the node's memory.
+//! At the maximum, a new connection replaces one that is not [`Pinned`] ([`anonymous`] chooses
+//! which); if there is none, the new one is closed. Sessions and file transfers pin their
+//! connections, and each user has a fair share of those, so no user can occupy a port. [`requests`]
+//! limits the memory that the requests of a connection take.
 //!
 //! This module is the only source of client addresses. Behind a trusted proxy ([`proxy`]),
 //! [`Connection::address`] and the limits here use the address that the proxy reports.
 
 mod anonymous;
+mod backpressure;
 pub mod http2;
 mod proxy;
 mod requests;
@@ -22,7 +24,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -42,11 +44,13 @@ use crate::metrics;
 use crate::telemetry::Throttle;
 use crate::types::NodeId;
 use anonymous::{Anonymous, NETWORK_BITS};
+pub(crate) use backpressure::Backpressure;
 pub use proxy::Proxies;
+use requests::OpenRequest;
 pub(crate) use requests::STRANGERS_BYTES_MAX;
-#[cfg(test)]
-pub(crate) use requests::STRANGERS_REQUESTS_MAX;
 pub use requests::requests;
+#[cfg(test)]
+pub(crate) use requests::{REQUESTS_MAX, STRANGERS_REQUESTS_MAX};
 pub(crate) use socket::{listen, reachable};
 
 /// Interval between keepalives on an idle client connection, for every protocol. By default, nginx
@@ -101,9 +105,14 @@ enum Clients {
 struct ClientState {
     /// The client has logged in, or is another node.
     is_known: AtomicBool,
-    /// Open requests, and the bytes of them that are in memory before a login.
+    /// Open requests other than sessions.
     requests: AtomicU32,
+    /// Sessions that have no slot yet.
+    session_starts: AtomicU32,
+    /// Bytes of all these requests that are in memory.
     bytes: AtomicUsize,
+    /// Bytes of their responses that wait in the connection's buffers.
+    unsent_bytes: AtomicUsize,
 }
 
 impl ClientState {
@@ -170,6 +179,8 @@ impl ConnectionPermit {
 pub struct Connection {
     permit: Weak<ConnectionPermit>,
     client: Option<Arc<ClientState>>,
+    /// The HTTP request that this handle was made for.
+    request: Option<Arc<OpenRequest>>,
     /// The client's address, as reported by a trusted proxy if there is one. `None` for a call
     /// within the process.
     pub address: Option<IpAddr>,
@@ -178,6 +189,10 @@ pub struct Connection {
     /// A page in a browser is at the other end. Other nodes have other addresses for it.
     pub is_page: bool,
 }
+
+/// Keeps a connection from being closed to make room, until it is dropped.
+#[derive(Debug)]
+pub struct Pinned(Weak<ConnectionPermit>);
 
 /// The connections of one port.
 struct Admission {
@@ -414,7 +429,7 @@ impl Admission {
                 port,
                 connections_max,
                 closed,
-                "a port has its maximum number of connections: new connections, or others that have not logged in, are closed"
+                "a port has its maximum number of connections: new connections, or others without a session, are closed"
             );
         }
     }
@@ -445,6 +460,7 @@ impl Connection {
         Self {
             permit: Arc::downgrade(permit),
             client: Some(client),
+            request: None,
             address: Some(address),
             node: None,
             is_page: false,
@@ -467,12 +483,37 @@ impl Connection {
         self.with_anonymous(|anonymous, id| anonymous.has_asked(id));
     }
 
-    /// Notes a valid credential: the connection is never closed to make room.
+    /// Notes a valid credential of a user: the client may have more open requests.
     pub fn has_logged_in(&self) {
         if let Some(client) = &self.client {
             client.is_known.store(true, Ordering::Relaxed);
         }
-        self.with_anonymous(|anonymous, id| drop(anonymous.remove(id)));
+        self.has_asked();
+    }
+
+    /// Notes a valid credential of a node, an administrator or a service: the connection is pinned
+    /// until it ends.
+    pub fn trust(&self) {
+        self.has_logged_in();
+        self.pin().0 = Weak::new();
+    }
+
+    /// Keeps the connection open when the port is full, and lifts the limit on the size of the
+    /// current request. The caller must limit the pins of each user.
+    pub fn pin(&self) -> Pinned {
+        if let Some(request) = &self.request {
+            request.allow_large_body();
+        }
+        self.with_anonymous(Anonymous::pin);
+        Pinned(self.permit.clone())
+    }
+
+    /// As [`Connection::pin`]. The request no longer counts as open, because it has a session slot.
+    pub fn pin_session(&self) -> Pinned {
+        if let Some(request) = &self.request {
+            request.release();
+        }
+        self.pin()
     }
 
     fn with_anonymous(&self, change: impl FnOnce(&mut Anonymous, u64)) {
@@ -485,14 +526,39 @@ impl Connection {
     }
 }
 
-/// The network of an address: an IPv4 address itself, or the first `bits` bits of an IPv6 address.
+impl Drop for Pinned {
+    fn drop(&mut self) {
+        if let Some(permit) = self.0.upgrade() {
+            let mut connections = permit.admission.connections.lock();
+            connections.anonymous.unpin(permit.id);
+        }
+    }
+}
+
+/// Returns the IPv4 address of a client that reaches IPv6 through 6to4 (RFC 3056, section 2),
+/// Teredo (RFC 4380, section 4) or a translator (RFC 6052, section 2.1).
+#[must_use]
+pub fn embedded_ipv4(address: IpAddr) -> Option<Ipv4Addr> {
+    let IpAddr::V6(address) = address else {
+        return None;
+    };
+    let bits = address.to_bits();
+    Some(Ipv4Addr::from_bits(match address.segments() {
+        [0x2002, ..] => (bits >> 80) as u32,
+        [0x2001, 0, ..] => !bits as u32,
+        [0x64, 0xff9b, 0, 0, 0, 0, ..] => bits as u32,
+        _ => return None,
+    }))
+}
+
+/// The network of an address: an IPv4 address itself, also within IPv6, or the first `bits` bits of an IPv6 address.
 ///
 /// # Panics
 /// If `bits` is not 1 to 128.
 #[must_use]
 pub fn network_of(address: IpAddr, bits: u32) -> IpAddr {
     assert!((1..=128).contains(&bits), "a prefix of {bits} bits");
-    match address.to_canonical() {
+    match embedded_ipv4(address).map_or(address.to_canonical(), IpAddr::V4) {
         IpAddr::V6(address) => {
             let prefix = address.to_bits() & (u128::MAX << (128 - bits));
             Ipv6Addr::from_bits(prefix).into()

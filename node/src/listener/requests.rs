@@ -1,24 +1,28 @@
 //! The HTTP requests of one connection.
 //!
-//! Until its client has logged in, a connection gets few open requests, few bytes and little time. Without these limits, strangers
-//! could fill the memory of a node over a few connections: with requests that never end, or with answers that never end.
+//! A connection has a limited number of open requests, and of their bytes in memory; fewer of both
+//! until its client has logged in. A request is open until the client has taken the whole response.
+//! So neither endless requests nor endless or unread responses can fill the memory of a node. Only
+//! a session stops counting once it has a slot.
 //!
 //! On a connection from an HTTP proxy, these limits apply to each client separately.
 
 use std::convert::Infallible;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::BoxError;
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
-use hyper::header::CONTENT_TYPE;
+use hyper::header::{CONTENT_TYPE, RETRY_AFTER};
 use hyper::service::{Service, service_fn};
-use hyper::{Request, Response, StatusCode};
+use hyper::{HeaderMap, Request, Response, StatusCode};
 use hyper_util::service::TowerToHyperService;
+use parking_lot::Mutex;
+use roost_proto::v1::{Code, Error};
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::service::Routes;
@@ -26,38 +30,64 @@ use tonic::service::Routes;
 use super::{ClientState, Connection, ConnectionPermit};
 use crate::types::NodeId;
 
-/// Open requests of a connection before its login. A request is open until the client has the whole answer, so streams without an
-/// end count, too. Further ones get `RESOURCE_EXHAUSTED`.
+/// Maximum number of open requests of a connection before its login.
 pub(crate) const STRANGERS_REQUESTS_MAX: u32 = 16;
 
-/// Bytes of these requests that are in memory. The largest request that brings its own credentials has 68 KiB: a profile.
+/// Maximum number of open requests after the login.
+pub(crate) const REQUESTS_MAX: u32 = 128;
+
+/// Maximum number of sessions of a connection that have no slot yet. A gateway starts all of its
+/// sessions at once when it reconnects.
+const SESSION_STARTS_MAX: u32 = 128;
+
+/// Maximum bytes of the open requests in memory before the login. The largest request that brings
+/// its own credentials has 68 KiB: a profile.
 pub(crate) const STRANGERS_BYTES_MAX: usize = 128 * 1024;
 
-/// Requests of a connection after its login that have no answer yet. Sessions are answered at once. Further ones get
-/// `RESOURCE_EXHAUSTED`.
-const UNANSWERED_MAX: u32 = 512;
+/// The same after the login.
+const BYTES_MAX: usize = 1024 * 1024;
+
+/// While a client has more unsent bytes of responses, a large response is replaced by an error.
+const UNSENT_BYTES_MAX: usize = 1024 * 1024;
+
+/// Responses up to this size are always sent.
+const SMALL_RESPONSE_BYTES: usize = 8 * 1024;
+
+/// Advised delay for a request that exceeds these limits.
+const RETRY_AFTER_MS: u64 = 250;
 
 /// Time limit from a request's head to the answer's head, before the login. Uploads of users may take longer.
 pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 
-/// An open request of a connection.
-struct Open(Arc<ClientState>);
+const SESSION_PATH: &str = "/roost.v1.Messaging/Session";
 
-/// The content of a request.
-struct Content<B> {
-    body: B,
+/// A request that counts in the limits of its client until it is released or dropped.
+#[derive(Debug)]
+pub(super) struct OpenRequest {
     client: Arc<ClientState>,
-    /// Bytes that count in [`STRANGERS_BYTES_MAX`].
-    counted: usize,
+    is_session: bool,
+    is_released: AtomicBool,
+    /// Bytes of the body that count in the client's limit, or `None` if they no longer count.
+    bytes: Mutex<Option<usize>>,
 }
 
-/// The content of an answer.
+/// The body of a request.
+struct Content<B> {
+    body: B,
+    request: Arc<OpenRequest>,
+}
+
+/// The body of a response.
 pub struct Answer {
     body: tonic::body::Body,
-    /// Before the login, the request is open until its answer has ended.
-    open: Option<Open>,
-    /// Keeps the login of a proxy's client for as long as it has an open stream.
-    _client: Option<Arc<ClientState>>,
+    request: Option<Arc<OpenRequest>>,
+    is_call: bool,
+}
+
+/// A part of a response that keeps its request open while it waits in the connection's buffers.
+struct Unsent {
+    bytes: Bytes,
+    request: Arc<OpenRequest>,
 }
 
 /// Answers the requests of a connection, and tells the services which connection each came over. `node` is the node at the other
@@ -78,26 +108,23 @@ where
         if node.is_some() {
             client.is_known.store(true, Ordering::Relaxed);
         }
-        let open = Open::begin(&client);
-        let answering = open.is_some().then(|| {
+        let open = OpenRequest::begin(&client, request.uri().path() == SESSION_PATH);
+        let answering = open.map(|open| {
             let mut request = request.map(|body| Content {
                 body,
-                client: Arc::clone(&client),
-                counted: 0,
+                request: Arc::clone(&open),
             });
             let mut connection = Connection::of_client(&permit, address, Arc::clone(&client));
-            connection.node = node;
+            (connection.node, connection.request) = (node, Some(Arc::clone(&open)));
             request.extensions_mut().insert(connection);
-            routes.call(request)
+            (open, routes.call(request))
         });
         let permit = Arc::clone(&permit);
         async move {
             // HTTP/2 runs each request in its own task, which may outlive the connection's.
             let _permit = permit;
-            let (Some(open), Some(answering)) = (open, answering) else {
-                let why =
-                    "this connection has too many open requests; before a login it may have few";
-                let status = Status::resource_exhausted(why);
+            let Some((open, answering)) = answering else {
+                let status = overloaded("this connection has too many open requests");
                 return Ok(refusal(is_call, status, StatusCode::TOO_MANY_REQUESTS));
             };
             let mut answering = pin!(answering);
@@ -110,14 +137,25 @@ where
                     return Ok(refusal(is_call, status, StatusCode::REQUEST_TIMEOUT));
                 }
             };
-            let open = (!client.is_known()).then_some(open);
+            let request = Some(open);
             Ok(answer.map(|body| Answer {
                 body,
-                open,
-                _client: Some(client),
+                request,
+                is_call,
             }))
         }
     })
+}
+
+fn overloaded(why: &str) -> Status {
+    let error = Error {
+        code: Code::Overloaded.into(),
+        message: why.to_owned(),
+        retryable: true,
+        retry_after_ms: RETRY_AFTER_MS,
+        ..Error::default()
+    };
+    roost_proto::status::with_error(tonic::Code::ResourceExhausted, &error)
 }
 
 /// Whether this is a call of gRPC, and not a request for a file.
@@ -131,31 +169,98 @@ fn refusal(is_call: bool, status: Status, code: StatusCode) -> Response<Answer> 
     let mut answer = status.into_http();
     if !is_call {
         *answer.status_mut() = code;
+        answer.headers_mut().insert(RETRY_AFTER, 1.into());
     }
     answer.map(|body| Answer {
         body,
-        open: None,
-        _client: None,
+        request: None,
+        is_call,
     })
 }
 
-impl Open {
-    /// `None` if the connection has too many open requests.
-    fn begin(client: &Arc<ClientState>) -> Option<Self> {
-        let max = if client.is_known() {
-            UNANSWERED_MAX
-        } else {
-            STRANGERS_REQUESTS_MAX
+impl OpenRequest {
+    /// Returns `None` if the client has too many open requests.
+    fn begin(client: &Arc<ClientState>, is_session: bool) -> Option<Arc<Self>> {
+        let request = Self {
+            client: Arc::clone(client),
+            is_session,
+            is_released: AtomicBool::new(false),
+            bytes: Mutex::new(Some(0)),
         };
-        let before = client.requests.fetch_add(1, Ordering::Relaxed);
-        let open = Self(Arc::clone(client));
-        (before < max).then_some(open)
+        let max = match (is_session, client.is_known()) {
+            (true, _) => SESSION_STARTS_MAX,
+            (false, true) => REQUESTS_MAX,
+            (false, false) => STRANGERS_REQUESTS_MAX,
+        };
+        let before = request.counter().fetch_add(1, Ordering::Relaxed);
+        (before < max).then(|| Arc::new(request))
+    }
+
+    fn counter(&self) -> &AtomicU32 {
+        if self.is_session {
+            &self.client.session_starts
+        } else {
+            &self.client.requests
+        }
+    }
+
+    /// Stops counting the request as open.
+    pub(super) fn release(&self) {
+        if !self.is_released.swap(true, Ordering::Relaxed) {
+            self.counter().fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Lifts the limits on the sizes of the body and the response.
+    pub(super) fn allow_large_body(&self) {
+        let counted = self.bytes.lock().take().unwrap_or(0);
+        self.client.bytes.fetch_sub(counted, Ordering::Relaxed);
+    }
+
+    /// Counts a part of the body. Returns false if the client has exceeded its limit.
+    fn count(&self, bytes: usize) -> bool {
+        let Some(counted) = &mut *self.bytes.lock() else {
+            return true;
+        };
+        *counted += bytes;
+        let all = self.client.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        all <= STRANGERS_BYTES_MAX || self.client.is_known() && all <= BYTES_MAX
+    }
+
+    /// Whether the client has room for a part of the response.
+    fn may_respond(&self, bytes: usize) -> bool {
+        bytes <= SMALL_RESPONSE_BYTES
+            || self.client.unsent_bytes.load(Ordering::Relaxed) <= UNSENT_BYTES_MAX
+            || self.bytes.lock().is_none()
     }
 }
 
-impl Drop for Open {
+impl Drop for OpenRequest {
     fn drop(&mut self) {
-        self.0.requests.fetch_sub(1, Ordering::Relaxed);
+        self.release();
+        self.allow_large_body();
+    }
+}
+
+impl Unsent {
+    fn wrap(bytes: Bytes, request: &Arc<OpenRequest>) -> Bytes {
+        let unsent = &request.client.unsent_bytes;
+        unsent.fetch_add(bytes.len(), Ordering::Relaxed);
+        let request = Arc::clone(request);
+        Bytes::from_owner(Self { bytes, request })
+    }
+}
+
+impl Drop for Unsent {
+    fn drop(&mut self) {
+        let unsent = &self.request.client.unsent_bytes;
+        unsent.fetch_sub(self.bytes.len(), Ordering::Relaxed);
+    }
+}
+
+impl AsRef<[u8]> for Unsent {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
     }
 }
 
@@ -173,15 +278,10 @@ where
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
         if let Some(Ok(frame)) = &frame
-            && !self.client.is_known()
+            && !self.request.count(frame.data_ref().map_or(0, Bytes::len))
         {
-            let bytes = frame.data_ref().map_or(0, Bytes::len);
-            self.counted += bytes;
-            let before = self.client.bytes.fetch_add(bytes, Ordering::Relaxed);
-            if before + bytes > STRANGERS_BYTES_MAX {
-                let why = "a connection may send only a few bytes before its login";
-                return Poll::Ready(Some(Err(Status::resource_exhausted(why).into())));
-            }
+            let status = overloaded("the open requests of this connection are too large");
+            return Poll::Ready(Some(Err(status.into())));
         }
         Poll::Ready(frame.map(|frame| frame.map_err(Into::into)))
     }
@@ -195,12 +295,6 @@ where
     }
 }
 
-impl<B> Drop for Content<B> {
-    fn drop(&mut self) {
-        self.client.bytes.fetch_sub(self.counted, Ordering::Relaxed);
-    }
-}
-
 impl Body for Answer {
     type Data = Bytes;
     type Error = Status;
@@ -209,8 +303,24 @@ impl Body for Answer {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        drop(self.open.take_if(|open| open.0.is_known()));
-        Pin::new(&mut self.body).poll_frame(context)
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+        let is_open = |it: &&Arc<OpenRequest>| !it.is_released.load(Ordering::Relaxed);
+        let Some(request) = self.request.as_ref().filter(is_open) else {
+            return Poll::Ready(frame);
+        };
+        if let Some(Ok(frame)) = &frame
+            && self.is_call
+            && !request.may_respond(frame.data_ref().map_or(0, Bytes::len))
+        {
+            // Every call is safe to repeat.
+            self.body = tonic::body::Body::empty();
+            let mut trailers = HeaderMap::new();
+            let status = overloaded("this connection has too many unread responses");
+            let added = status.add_header(&mut trailers);
+            return Poll::Ready(Some(added.map(|()| Frame::trailers(trailers))));
+        }
+        let unsent = |bytes| Unsent::wrap(bytes, request);
+        Poll::Ready(frame.map(|frame| Ok(frame?.map_data(unsent))))
     }
 
     fn is_end_stream(&self) -> bool {

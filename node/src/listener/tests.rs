@@ -33,7 +33,7 @@ async fn echo(mut stream: TcpStream, permit: Arc<ConnectionPermit>) {
     while let Ok(byte) = stream.read_u8().await {
         match byte {
             b'a' => connection.has_asked(),
-            b'l' => connection.has_logged_in(),
+            b'l' => connection.trust(),
             _ => {}
         }
         stream.write_u8(byte).await.unwrap();
@@ -112,6 +112,25 @@ async fn connections_that_have_logged_in_stay_at_the_bound() {
     timeout(LIMIT, again).await.expect("there is room again");
 }
 
+#[tokio::test]
+async fn a_connection_can_be_replaced_once_its_last_pin_is_dropped() {
+    let (listener, _) = listen(1, LIMIT);
+    let permit = listener.admission.admit([192, 0, 2, 1].into()).await;
+    let permit = Arc::new(permit.unwrap());
+    let connection = Connection::new(&permit);
+    let can_be_replaced = || {
+        let connections = listener.admission.connections.lock();
+        connections.anonymous.first_to_go().is_some()
+    };
+    connection.has_logged_in();
+    assert!(can_be_replaced(), "a login alone pins nothing");
+    let (first, second) = (connection.pin(), connection.pin());
+    drop(first);
+    assert!(!can_be_replaced());
+    drop(second);
+    assert!(can_be_replaced());
+}
+
 /// Goal: a stranger cannot keep parts of requests in the memory of a node. Method: a request whose rest never comes, and one with
 /// more bytes than a stranger may send. A client that logs in with its request gets more of both.
 #[tokio::test(start_paused = true)]
@@ -125,7 +144,7 @@ async fn the_rest_of_a_strangers_request_must_come_soon_and_be_small() {
 
     let read = async |request: Request| {
         if request.uri().path() == "/known" {
-            Connection::of(request.extensions()).has_logged_in();
+            Connection::of(request.extensions()).trust();
         }
         match axum::body::to_bytes(request.into_body(), usize::MAX).await {
             Ok(_) => StatusCode::OK,

@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{BLOCK_WITHIN, BlobKey, Media};
 use crate::blobs::{BLOCK_BYTES, BlobId, Blobs};
+use crate::limiter::Caller;
 use crate::metrics;
 use crate::replica::{self, Replica, reader};
 use crate::shard::read::MediaPage;
@@ -137,7 +138,7 @@ async fn known(media: &Media, shard: ShardId, ids: &[BlobId]) -> Option<BTreeSet
     let request = shard_request::Request::FindMedia(FindMedia {
         ids: ids.iter().map(ToString::to_string).collect(),
     });
-    match media.ask(shard, request).await {
+    match media.limiter.query(&Caller::Trusted, shard, request).await {
         Ok(shard_response::Response::Media(found)) => {
             let ids = found.ids.iter().filter_map(|id| BlobId::parse(id));
             Some(ids.collect())

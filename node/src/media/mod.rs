@@ -21,13 +21,15 @@ use roost_proto::peer::{
     MediaRequest, MediaResponse, ReadAccount, ReadGroup, ReadMedia, Request, Response, request,
     response, shard_request, shard_response,
 };
-use roost_proto::storage::{self, ChangeMedia, DeviceName, change_media, command, outcome};
+use roost_proto::storage::{self, ChangeMedia, DeviceName, change_media, command};
 use roost_proto::v1::{Code, Error};
 
 use crate::accounts::Identity;
 use crate::blobs::BlobId;
 use crate::context::NodeContext;
-use crate::limits::Pace;
+use crate::limiter::{Caller, Limiter, Origin};
+use crate::limits::{KeyedSemaphore, Pace};
+use crate::listener::Connection;
 use crate::peer::Lane;
 use crate::router::{Router, refusal};
 use crate::types::{NodeId, ShardId, UserId};
@@ -47,8 +49,11 @@ const DIGEST_BYTES: usize = 32;
 /// The files of all users, as one node serves them.
 pub struct Media {
     router: Arc<Router>,
+    limiter: Arc<Limiter>,
     bucket: Option<Bucket>,
     uploads: Pace,
+    /// Each user waits for `uploads` with one block at a time, so users get equal shares.
+    upload_turns: KeyedSemaphore<1>,
     transfers: Transfers,
 }
 
@@ -95,15 +100,18 @@ impl NewFile {
 }
 
 impl Media {
-    /// The files behind this router, and in the bucket if the cluster has one. Keeps their copies until the node stops.
+    /// The files behind this limiter, and in the bucket if the cluster has one. Keeps their copies until the node stops.
     #[must_use]
-    pub fn new(router: Arc<Router>, bucket: Option<Bucket>) -> Arc<Self> {
+    pub fn new(limiter: Arc<Limiter>, bucket: Option<Bucket>) -> Arc<Self> {
+        let router = Arc::clone(limiter.router());
         let rate = router.context.config.media.upload_bytes_per_second;
         let cluster_id = router.placement().cluster_id.clone();
         let media = Arc::new(Self {
             router,
+            limiter,
             bucket: bucket.map(|bucket| bucket.of_cluster(&cluster_id)),
             uploads: Pace::new(rate),
+            upload_turns: KeyedSemaphore::default(),
             transfers: Transfers::default(),
         });
         let context = media.context();
@@ -128,12 +136,31 @@ impl Media {
         self.context().settings().media.file_bytes_max
     }
 
-    /// Counts an upload or a download until its end. The client is a user, or a link at one address.
+    /// Counts an upload or a download until its end, and pins its connection.
     ///
     /// # Errors
     /// `TOO_MANY_REQUESTS` if the client has too many already. `OVERLOADED` if the node has.
-    pub fn transfer(&self, client: String) -> Result<Transfer, Error> {
-        self.transfers.begin(client)
+    pub fn transfer(&self, client: String, connection: &Connection) -> Result<Transfer, Error> {
+        self.transfers.begin(client, connection)
+    }
+
+    /// As [`Media::transfer`], for anybody who has a link to a file of `owner`. The client is the
+    /// network, or the owner if the address does not identify one.
+    ///
+    /// # Errors
+    /// As [`Media::transfer`].
+    pub fn transfer_by_link(
+        &self,
+        owner: &str,
+        connection: &Connection,
+    ) -> Result<Transfer, Error> {
+        let origin = Origin::of(connection, &self.router.placement().secret);
+        let client = if origin.is_limited {
+            format!("links at {}", origin.network)
+        } else {
+            format!("links of {owner}")
+        };
+        self.transfer(client, connection)
     }
 
     /// Begins an upload. Returns the file's id.
@@ -141,6 +168,18 @@ impl Media {
     /// # Errors
     /// `TOO_LARGE`, `INVALID`, `QUEUE_FULL` if the user's files take too much room, and refusals of the shard.
     pub async fn begin(&self, by: &Identity, new: NewFile) -> Result<String, Error> {
+        self.begin_as(by.caller(), by, new).await
+    }
+
+    /// As [`Media::begin`], for a device that keeps no copy and reads the file by its link.
+    ///
+    /// # Errors
+    /// As [`Media::begin`].
+    pub async fn begin_for_link(&self, by: &Identity, new: NewFile) -> Result<String, Error> {
+        self.begin_as(by.caller(), &by.without_device(), new).await
+    }
+
+    async fn begin_as(&self, caller: Caller, by: &Identity, new: NewFile) -> Result<String, Error> {
         if new.size > self.bytes_max() {
             let why = format!("a file has at most {} bytes", self.bytes_max());
             return Err(refusal::last(Code::TooLarge, &why));
@@ -157,7 +196,7 @@ impl Media {
             ttl_ms: self.context().config.media.ttl_ms,
             ..storage::Media::default()
         };
-        self.change(by, &id, change_media::Step::Begin(media))
+        self.change_for(caller, by, &id, change_media::Step::Begin(media))
             .await?;
         Ok(id)
     }
@@ -255,7 +294,7 @@ impl Media {
                 user: person.clone(),
             });
             let shard_response::Response::Account(account) =
-                self.ask(self.router.shard_of(&user), read).await?
+                self.ask(by, self.router.shard_of(&user), read).await?
             else {
                 return Ok(false);
             };
@@ -287,22 +326,24 @@ impl Media {
     }
 
     async fn change(&self, by: &Identity, id: &str, step: change_media::Step) -> Result<(), Error> {
-        let change = ChangeMedia {
+        self.change_for(by.caller(), by, id, step).await
+    }
+
+    async fn change_for(
+        &self,
+        caller: Caller,
+        by: &Identity,
+        id: &str,
+        step: change_media::Step,
+    ) -> Result<(), Error> {
+        let command = command::Command::ChangeMedia(ChangeMedia {
             user: by.user.to_string(),
             by_device: by.device,
             id: id.to_owned(),
             step: Some(step),
-        };
-        let command = command::Command::ChangeMedia(change);
-        let within = self.context().request_timeout;
-        let changed = self.router.propose(by.shard, command, within).await;
-        match changed
-            .map_err(|error| refusal::from_router(&error))?
-            .outcome
-        {
-            Some(outcome::Outcome::Refused(error)) => Err(error),
-            _ => Ok(()),
-        }
+        });
+        let changed = self.limiter.propose(caller, by.shard, command);
+        changed.await.map(drop)
     }
 
     /// Finds a file that this user may read.
@@ -318,7 +359,7 @@ impl Media {
             user: owner.to_string(),
             id: id.to_owned(),
         });
-        let found = match self.ask(shard, request).await? {
+        let found = match self.ask(by, shard, request).await? {
             shard_response::Response::Media(found) => found.media,
             _ => None,
         };
@@ -346,7 +387,7 @@ impl Media {
             group: group.to_string(),
             by: by.user.to_string(),
         });
-        match self.ask(self.router.shard_of(&group), request).await? {
+        match self.ask(by, self.router.shard_of(&group), request).await? {
             shard_response::Response::Group(group) => {
                 let members = group.members.into_iter();
                 Ok(members.map(|member| member.user).collect())
@@ -357,12 +398,11 @@ impl Media {
 
     async fn ask(
         &self,
+        by: &Identity,
         shard: ShardId,
         request: shard_request::Request,
     ) -> Result<shard_response::Response, Error> {
-        let within = self.context().request_timeout;
-        let answer = self.router.request(shard, request, within).await;
-        answer.map_err(|error| refusal::from_router(&error))
+        self.limiter.query(&by.caller(), shard, request).await
     }
 
     /// The nodes that have copies of a shard's files, this one first.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use roost_proto::v1::{Code, Error};
 
+use crate::listener::{Connection, Pinned};
 use crate::router::refusal;
 
 /// Uploads and downloads of a node at the same time. Further ones get `OVERLOADED`.
@@ -22,11 +23,12 @@ pub(super) struct Transfers(Arc<Mutex<Vec<String>>>);
 pub struct Transfer {
     all: Transfers,
     client: String,
+    _connection: Pinned,
 }
 
 impl Transfers {
-    /// Begins a transfer. The client is a user, or a link at one address.
-    pub(super) fn begin(&self, client: String) -> Result<Transfer, Error> {
+    /// Begins a transfer. The client is a user, or a network that uses links.
+    pub(super) fn begin(&self, client: String, connection: &Connection) -> Result<Transfer, Error> {
         let mut open = self.0.lock();
         let of_one = open.iter().filter(|other| **other == client).count();
         let (code, why) = match open.len() {
@@ -34,8 +36,11 @@ impl Transfers {
             TRANSFERS_MAX.. => (Code::Overloaded, "this node is busy with files"),
             _ => {
                 open.push(client.clone());
-                let all = self.clone();
-                return Ok(Transfer { all, client });
+                return Ok(Transfer {
+                    all: self.clone(),
+                    client,
+                    _connection: connection.pin(),
+                });
             }
         };
         Err(refusal::retryable(code, why, RETRY_MS))
@@ -58,7 +63,7 @@ mod tests {
     #[test]
     fn one_client_cannot_take_all() {
         let transfers = Transfers::default();
-        let begin = |client: &str| transfers.begin(client.to_owned());
+        let begin = |client: &str| transfers.begin(client.to_owned(), &Connection::default());
         let code = |begun: Result<Transfer, Error>| begun.err().map(|error| error.code());
         let of_ann: Vec<_> = (0..OF_ONE_MAX).map(|_| begin("ann")).collect();
         assert_eq!(code(begin("ann")), Some(Code::TooManyRequests));

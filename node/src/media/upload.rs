@@ -14,7 +14,7 @@ use super::{BLOCK_WITHIN, DIGEST_BYTES, File, Media};
 use crate::accounts::Identity;
 use crate::blobs::BLOCK_BYTES;
 use crate::router::refusal;
-use crate::types::NodeId;
+use crate::types::{NodeId, user_hash};
 
 /// Time limit for a node to sync and check a whole file.
 const SEAL_WITHIN: Duration = Duration::from_secs(60);
@@ -91,7 +91,10 @@ impl Writer {
             let why = "there are more bytes than announced";
             return Err(refusal::last(Code::TooLarge, why));
         }
+        let user = user_hash(self.by.user.as_str());
+        let turn = self.media.upload_turns.acquire(user).await;
         self.media.uploads.wait(bytes.len()).await;
+        drop(turn);
         if end / LOOK_BYTES > self.offset / LOOK_BYTES {
             self.look().await?;
         }

@@ -228,7 +228,5 @@ fn draw(cluster: &mut ClusterState) -> u64 {
 }
 
 fn ordered(to: u64) -> Outcome {
-    Outcome {
-        outcome: Some(outcome::Outcome::Move(MoveOutcome { to })),
-    }
+    Outcome::from(outcome::Outcome::Move(MoveOutcome { to }))
 }

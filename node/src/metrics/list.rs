@@ -112,7 +112,7 @@ metrics! {
 
     // Accounts: calls of strangers.
     Counter LIMITED_CALLS = "roost_accounts_limited_calls_total", Count, by "calls";
-        "Calls that were refused because their network address or user had made too many, by kind: sign_ups, pins, links, failed_logins, changes, profiles."
+        "Calls that were refused because their network address or user had made too many, by budget: sign_ups, pin_requests, pins, links, failed_logins, requests, changes, profiles, lookups."
 
     // Shards: reported by their leaders.
     Gauge QUEUE_ENTRIES = "roost_shard_queue_entries", Count, by "shard";

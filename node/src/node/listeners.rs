@@ -205,7 +205,7 @@ impl Listeners {
     /// Starts to serve other nodes and clients.
     pub(crate) fn serve(&self, core: &Core, bucket: Option<Bucket>) {
         self.peers.serve(Arc::clone(&core.service) as Arc<_>);
-        let media = Media::new(Arc::clone(&core.router), bucket);
+        let media = Media::new(Arc::clone(&core.sessions.limiter), bucket);
         self.clients.open(Arc::clone(&core.sessions), media);
         self.clients.context.health.joined();
     }

@@ -114,7 +114,7 @@ impl Server {
         self.admit(from, &request)?;
         let service = self.0.service.get().ok_or_else(not_serving)?;
         let link = LinkId(self.0.next_link.fetch_add(1, Ordering::Relaxed));
-        Connection::of(request.extensions()).has_logged_in();
+        Connection::of(request.extensions()).trust();
         tracing::debug!(node = %from, lane = lane.as_str(), "link opened");
         let (callee, frames) = Callee::new(
             from,
@@ -185,7 +185,7 @@ impl Peer for Server {
         request: Request<Introduction>,
     ) -> Result<Response<Introduction>, Status> {
         let from = caller(&request)?;
-        Connection::of(request.extensions()).has_logged_in();
+        Connection::of(request.extensions()).trust();
         let answer = self.0.doorkeeper.introduce(from, request.into_inner());
         Ok(Response::new(answer))
     }

@@ -17,6 +17,7 @@ const PHONE: &str = "+4915112345678";
 async fn register(replica: &Replica, number: u8) {
     let request = bytes::Bytes::from(vec![number; 32]);
     let ask = RequestPin {
+        call: 1,
         user: PHONE.to_owned(),
         request: request.clone(),
         network: number.into(),

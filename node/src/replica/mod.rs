@@ -38,8 +38,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use roost_proto::peer::{
-    AttachRequest, AttachResponse, MediaFound, ShardResponse, SignalResponse, shard_request,
-    shard_response,
+    AttachRequest, AttachResponse, MediaFound, NoAccount, ShardResponse, SignalResponse,
+    shard_request, shard_response,
 };
 use roost_proto::storage::{Outcome, Proposal, command};
 use roost_proto::v1::{self, Code};
@@ -54,7 +54,9 @@ pub use outbox_signals::OutboxSignals;
 pub use proposer::{Bounds, Rules, RulesNow};
 pub use replicas::{Replicas, limits};
 
-use crate::limits::Meters;
+use crate::admission::{self, Reveals};
+use crate::auth::ClusterSecret;
+use crate::limits::KeyedRateLimiter;
 use crate::raft::{RaftGroup, Role, View};
 use crate::shard::Effects;
 use crate::shard::read::{self, Reader, answers};
@@ -90,7 +92,8 @@ pub struct Replica {
     sightings: Sightings,
     sleepers: Sleepers,
     /// What users and networks have taken of the limits that hold on all nodes together.
-    spent: Meters<(u64, i32)>,
+    spent: KeyedRateLimiter<(u64, u32)>,
+    secret: ClusterSecret,
     disk_low: Arc<dyn Fn() -> bool + Send + Sync>,
     vitals: Arc<Vitals>,
     disk_hangs: watch::Receiver<bool>,
@@ -109,6 +112,8 @@ pub struct Parts {
     pub shard: ShardId,
     /// The open Raft group.
     pub group: Arc<RaftGroup>,
+    /// The secret of the cluster.
+    pub secret: ClusterSecret,
     /// Shard time.
     pub clock: Arc<ShardClock>,
     /// What the leader passes to the state machine with every batch.
@@ -166,7 +171,8 @@ impl Replica {
             external_jobs: parts.external_jobs,
             sightings: Sightings::default(),
             sleepers: Sleepers::default(),
-            spent: Meters::default(),
+            spent: KeyedRateLimiter::default(),
+            secret: parts.secret,
             damage,
             disk_low: parts.disk_low,
             vitals: parts.vitals,
@@ -230,7 +236,11 @@ impl Replica {
     }
 
     async fn answer(&self, request: shard_request::Request) -> Result<ShardResponse, Error> {
-        let response = match request {
+        let revealed = match admission::query(&request).reveals {
+            Reveals::Account(user) => Some(user.to_owned()),
+            Reveals::Nothing | Reveals::Accounts(_) => None,
+        };
+        let mut response = match request {
             shard_request::Request::Propose(proposal) => {
                 proposal::check(&proposal)?;
                 shard_response::Response::Outcome(self.propose_encoded(proposal).await?)
@@ -296,6 +306,9 @@ impl Replica {
             shard_request::Request::Spend(request) => {
                 shard_response::Response::Spent(self.spend(&request)?)
             }
+            shard_request::Request::ReadLookups(request) => {
+                shard_response::Response::Lookups(self.read_lookups(request)?)
+            }
             shard_request::Request::Cut(step) => {
                 shard_response::Response::Cut(self.cut(step).await?)
             }
@@ -304,6 +317,11 @@ impl Replica {
                 shard_response::Response::Signal(SignalResponse { devices })
             }
         };
+        if let Some(user) = revealed
+            && !self.has_account(&user)?
+        {
+            response = shard_response::Response::NoAccount(NoAccount {});
+        }
         Ok(ShardResponse {
             response: Some(response),
         })
@@ -393,6 +411,7 @@ impl Replica {
             cursor: request.cursor,
             receipts_after,
             has_other_devices: row.devices.len() > 1,
+            is_restricted: self.is_restricted(&request.user)?,
         })
     }
 

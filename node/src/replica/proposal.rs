@@ -5,70 +5,21 @@ use prost::Message as _;
 use roost_proto::storage::{Command, Proposal, command};
 
 use super::error::Error;
-use crate::shard::read::queues_of;
-use crate::types::{ShardId, user_hash};
-use crate::versions::level_of;
+use crate::admission;
+use crate::types::user_hash;
 
 /// Encodes a command. Its leader proposes it without delay.
 #[must_use]
 pub fn encode(command: command::Command) -> Proposal {
-    let items = match &command {
-        command::Command::Send(send) => send.items.len(),
-        command::Command::Inbound(inbound) => {
-            let items = inbound.items.iter().filter_map(|row| row.item.as_ref());
-            items.map(queues_of).sum()
-        }
-        _ => 1,
+    let policy = admission::command(&command);
+    let proposal = Proposal {
+        feature_level: policy.level,
+        items: u32::try_from(policy.items).unwrap_or(u32::MAX).max(1),
+        sends: policy.adds_messages,
+        user: policy.payer.map_or(0, user_hash),
+        needs_time: policy.needs_time,
+        ..Proposal::default()
     };
-    let sends = match &command {
-        command::Command::Send(_) => true,
-        command::Command::Inbound(inbound) => ShardId(inbound.source).is_for_copies(),
-        _ => false,
-    };
-    let needs_time = matches!(
-        command,
-        command::Command::AddDevice(_)
-            | command::Command::AddAppUser(_)
-            | command::Command::ChangeService(_)
-            | command::Command::RemoveDevice(_)
-            | command::Command::SeeDevice(_)
-            | command::Command::CreateLink(_)
-            | command::Command::SetLock(_)
-            | command::Command::RequestPin(_)
-            | command::Command::TakeText(_)
-            | command::Command::LookUp(_)
-            | command::Command::Register(_)
-            | command::Command::RunJob(_)
-            | command::Command::FinishJob(_)
-            | command::Command::WakeDevices(_)
-            | command::Command::ChangeMedia(_)
-            | command::Command::ChangeGroup(_)
-            | command::Command::RaiseLevel(_)
-    );
-    let user = match &command {
-        command::Command::Send(send) => user_hash(&send.from),
-        command::Command::Ack(ack) => user_hash(&ack.user),
-        command::Command::Read(read) => user_hash(&read.user),
-        command::Command::ReceiptAck(ack) => user_hash(&ack.user),
-        command::Command::AddDevice(add) if add.by_device != 0 => user_hash(&add.user),
-        command::Command::RemoveDevice(remove) if remove.by_device != 0 => user_hash(&remove.user),
-        command::Command::RenameDevice(rename) => user_hash(&rename.user),
-        command::Command::CreateLink(link) => user_hash(&link.user),
-        command::Command::SetBlocked(set) => user_hash(&set.user),
-        command::Command::SetLock(set) if set.by_device != 0 => user_hash(&set.user),
-        command::Command::SetPush(set) => user_hash(&set.user),
-        command::Command::AddAppUser(add) => user_hash(&add.user),
-        command::Command::LookUp(up) => user_hash(&up.user),
-        command::Command::ChangeMedia(change) if change.by_device != 0 => user_hash(&change.user),
-        command::Command::ChangeGroup(change) => user_hash(&change.by),
-        command::Command::SetContact(set) if set.by_device != 0 => user_hash(&set.user),
-        command::Command::Subscribe(word) if word.by_device != 0 => user_hash(&word.user),
-        command::Command::SetProfile(set) if set.by_device != 0 => user_hash(&set.user),
-        command::Command::Publish(publish) if publish.by_device != 0 => user_hash(&publish.user),
-        // Anyone may cause the other commands of accounts, so these do not count against the share of the user in them.
-        _ => 0,
-    };
-    let feature_level = level_of(&command);
     let command = Command {
         command: Some(command),
     };
@@ -76,12 +27,7 @@ pub fn encode(command: command::Command) -> Proposal {
     Proposal {
         checksum: crc32c::crc32c(&command),
         command,
-        feature_level,
-        items: u32::try_from(items).unwrap_or(u32::MAX).max(1),
-        sends,
-        may_wait: false,
-        user,
-        needs_time,
+        ..proposal
     }
 }
 

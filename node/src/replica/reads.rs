@@ -14,7 +14,6 @@ use super::delivery::end_of_device;
 use super::{Error, Replica, reader, refusal};
 use crate::auth;
 use crate::shard::read::{Reader, answers};
-use crate::shard::suspect_for_ms;
 use crate::storage::keys::Key;
 use crate::storage::{self, Read, value};
 use crate::types::{DeviceId, ReplicaId, UserId};
@@ -84,8 +83,6 @@ impl Replica {
         if let Ok(user) = UserId::parse(&request.user) {
             self.sightings.note(user, device, self.clock.now_ms());
         }
-        let account = reader(&self.view()).account(&request.user);
-        let account = account.map_err(|error| self.read_failed(error))?;
         Ok(Authenticated {
             error: None,
             cursor: Some(Cursor {
@@ -97,7 +94,7 @@ impl Replica {
             has_password: device.has_password,
             has_other_devices: row.devices.len() > 1,
             device: device.device,
-            suspect_for_ms: suspect_for_ms(&account, self.clock.now_ms()),
+            is_restricted: self.is_restricted(&request.user)?,
             newest_seq: row.next_seq - 1,
             lost: row.lost.clone(),
         })

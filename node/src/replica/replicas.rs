@@ -168,6 +168,7 @@ impl Replicas {
             Parts {
                 shard,
                 group: Arc::clone(&group),
+                secret: self.context.placement().secret.clone(),
                 clock: Arc::new(self.shard_clock(&group)),
                 rules: self.rules(),
                 bounds: self.bounds(),
@@ -358,8 +359,7 @@ impl Replicas {
 /// The limits that a leader with these settings writes into its batches.
 #[must_use]
 pub fn limits(config: &Config) -> Limits {
-    let (queue, sms) = (&config.queue, &config.sms);
-    let session = &config.session;
+    let (queue, sms, session) = (&config.queue, &config.sms, &config.session);
     Limits {
         queue_entries_max: queue.entries_max,
         queue_bytes_max: queue.bytes_max,
@@ -373,8 +373,6 @@ pub fn limits(config: &Config) -> Limits {
         device_idle_max_ms: session.device_idle_max_ms,
         texts_per_day_max: sms.per_day_max,
         media_bytes_max: config.media.user_bytes_max,
-        messages_per_second: session.messages_per_second.into(),
-        bytes_per_second: session.bytes_per_second,
     }
 }
 

@@ -18,10 +18,10 @@ use tokio::sync::OnceCell;
 use tokio_rustls::TlsConnector;
 
 use super::tunnel;
-use crate::accounts::is_public;
 use crate::config::App;
 use crate::jobs::calls;
 use crate::jobs::egress::Egress;
+use crate::limiter::is_public;
 
 /// Bytes of the URL of a webhook.
 const URL_BYTES_MAX: usize = 2048;

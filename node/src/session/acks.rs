@@ -248,9 +248,11 @@ async fn ack(context: &SessionContext, cursor: Cursor, client_waits: bool) -> Ac
         match context.propose(command).await {
             Ok(Outcome {
                 outcome: Some(outcome::Outcome::Ack(ack)),
+                ..
             }) if ack.more => {}
             Ok(Outcome {
                 outcome: Some(outcome::Outcome::Ack(ack)),
+                ..
             }) => {
                 return AckAnswer {
                     cursor: ack.cursor,
@@ -279,6 +281,7 @@ async fn read(context: &SessionContext, mark: ReadMark) -> ReadAnswer {
     let error = match context.propose(encode_lingering(command)).await {
         Ok(Outcome {
             outcome: Some(outcome::Outcome::Done(_)),
+            ..
         }) => None,
         other => Some(error_of(other)),
     };

@@ -29,8 +29,8 @@ pub(super) struct Login {
     pub(super) welcome: Welcome,
     pub(super) purpose: Purpose,
     pub(super) has_other_devices: bool,
-    /// How long the user may not write to further phone numbers, because too many had no account.
-    pub(super) suspect_for: Duration,
+    /// The user's lookup budget may be spent.
+    pub(super) is_restricted: bool,
 }
 
 /// Waits for hello and checks it. Returns `None` if the client disconnected before.
@@ -86,6 +86,8 @@ async fn welcome(
         }
         None => committed,
     };
+    // A session that attaches later would miss it if the budget were spent meanwhile.
+    let is_restricted = known.is_restricted || attach.is_some_and(|attach| attach.on_first_frame);
     let purpose = Purpose {
         attach: hello
             .attach
@@ -117,7 +119,7 @@ async fn welcome(
         welcome,
         purpose,
         has_other_devices: known.has_other_devices,
-        suspect_for: Duration::from_millis(known.suspect_for_ms),
+        is_restricted,
     })
 }
 

@@ -1,6 +1,6 @@
 //! Sessions: each is one connection of a device, independent of the protocol.
 //!
-//! A session is one task ([`running`]) in one of the node's [`slots`]. It sends ([`sends`], at its user's rate: [`rates`]), receives ([`receive`]: its attachment and window)
+//! A session is one task ([`running`]) in one of the node's [`slots`]. It sends ([`sends`]), receives ([`receive`]: its attachment and window)
 //! and acknowledges ([`acks`]). [`signals`] may be lost: who is online, and who writes. [`balance`] evens out the sessions of the
 //! nodes.
 //! The edge only turns bytes into [`ClientFrame`]s, and [`ServerFrame`]s into bytes. All lasting state is in the shards: if a
@@ -10,7 +10,6 @@ mod acks;
 mod balance;
 mod hello;
 mod outgoing;
-mod rates;
 mod receive;
 mod running;
 mod sends;
@@ -24,26 +23,24 @@ use std::time::Duration;
 use futures::Stream;
 use parking_lot::Mutex;
 use rand::seq::SliceRandom as _;
-use roost_proto::storage::{NodeRecord, Outcome, Proposal, outcome};
+use roost_proto::storage::{NodeRecord, Outcome, Proposal};
 use roost_proto::v1::{ClientFrame, Code, Goodbye, server_frame::Frame as Out};
 use tokio::sync::Notify;
-use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
-use crate::accounts::contacts::look_up;
 use crate::accounts::{Accounts, Identity};
+use crate::admission::MessageCost;
 use crate::config;
+use crate::limiter::Limiter;
 use crate::listener::Connection;
 use crate::metrics;
-use crate::replica::proposal;
 use crate::router::{self, Router, refusal};
-use crate::types::{CANARY, NodeId, UserId};
+use crate::types::{CANARY, NodeId};
 use balance::{Balance, Recent};
 pub(crate) use hello::HELLO_TIMEOUT;
 use hello::Login;
 pub use outgoing::Frames;
 use outgoing::Outgoing;
-use rates::SendRates;
 use running::{Reason, Session, reason_of};
 use slots::{OpenSessions, Slot};
 
@@ -61,6 +58,9 @@ pub const WINDOW_ENTRIES_MAX: u32 = 1024;
 /// The same in bytes of message bodies. It holds several of the largest messages, and a single larger entry is still sent.
 const WINDOW_BYTES_MAX: u64 = 4 << 20;
 
+/// Each further session of a user on a node gets half the window of the one before, down to this.
+const WINDOW_BYTES_MIN: u64 = 256 << 10;
+
 /// Frames that wait for a client that does not read. At half of it, pushes stop; the other half has room for the answers to
 /// [`IN_FLIGHT_MAX`] sends. Beyond it the session ends with `SLOW_CONSUMER`.
 const OUTGOING_FRAMES_MAX: usize = 4096;
@@ -71,9 +71,10 @@ pub struct Sessions {
     pub router: Arc<Router>,
     /// The accounts of all users. Sessions log in here.
     pub accounts: Arc<Accounts>,
+    /// The budgets of all users.
+    pub limiter: Arc<Limiter>,
     settings: Arc<SessionSettings>,
-    rates: Arc<SendRates>,
-    open: Mutex<OpenSessions>,
+    open: Arc<Mutex<OpenSessions>>,
     /// Set when the node stops. Every session then sends its client to another node.
     is_draining: AtomicBool,
     /// Wakes all sessions when the node stops, or the one that has waited for the longest time, which then sends its client to a
@@ -111,12 +112,12 @@ impl SessionSettings {
 struct SessionContext {
     router: Arc<Router>,
     settings: Arc<SessionSettings>,
-    rates: Arc<SendRates>,
+    limiter: Arc<Limiter>,
     identity: Identity,
     /// Whether the user has other devices, which get copies of what this device sends. Each attachment tells it anew.
     has_other_devices: AtomicBool,
-    /// Until when the user may not write to further phone numbers, because too many had no account.
-    suspect_until: Mutex<Instant>,
+    /// Whether the user's lookup budget may be spent. Each attachment updates it.
+    is_restricted: AtomicBool,
     /// For work that continues after the session has ended.
     tasks: TaskTracker,
 }
@@ -133,31 +134,6 @@ impl SessionContext {
             .router
             .propose_encoded(self.identity.shard, command, self.timeout());
         proposed.await
-    }
-
-    /// Counts a recipient without an account, before the client learns of it. When there were too many, the user can write only to known
-    /// recipients for a while. A service is not counted: a user could stop its replies by writing to it and deleting the account.
-    async fn note_missing(&self) {
-        if UserId::is_service(self.identity.user.as_str()) {
-            return;
-        }
-        let counted = proposal::encode(look_up(&self.identity, 1, true));
-        match self.propose(counted).await.map(|counted| counted.outcome) {
-            Ok(Some(outcome::Outcome::Refused(error))) => {
-                let wait = Duration::from_millis(error.retry_after_ms);
-                *self.suspect_until.lock() = Instant::now() + wait;
-                if let Some(rate) = self.rates.of(&self.identity) {
-                    rate.suspect(wait);
-                }
-            }
-            Ok(_) => {}
-            Err(error) => tracing::debug!(%error, "a recipient without an account is not counted"),
-        }
-    }
-
-    fn suspect_for(&self) -> Duration {
-        let until = *self.suspect_until.lock();
-        until.saturating_duration_since(Instant::now())
     }
 }
 
@@ -199,13 +175,13 @@ impl Sessions {
     pub fn new(router: Arc<Router>) -> Arc<Self> {
         let context = &router.context;
         let settings = SessionSettings::new(&context.config, context.request_timeout);
-        let rates = Arc::new(SendRates::new(&context.config.session, Arc::clone(&router)));
+        let limiter = Limiter::new(Arc::clone(&router), &context.config.session);
         Arc::new(Self {
-            accounts: Arc::new(Accounts::new(Arc::clone(&router))),
+            accounts: Arc::new(Accounts::new(Arc::clone(&limiter))),
             router,
             settings: Arc::new(settings),
-            rates,
-            open: Mutex::default(),
+            limiter,
+            open: Arc::default(),
             is_draining: AtomicBool::new(false),
             leave: Notify::new(),
             tasks: TaskTracker::new(),
@@ -214,7 +190,7 @@ impl Sessions {
 
     /// Changes the rates of all users.
     pub fn set_rates(&self, settings: &config::Session) {
-        self.rates.set(settings);
+        self.limiter.rates.set(settings);
     }
 
     /// Tells the other nodes how many sessions there are, and sends some clients to them if there are too many. Never returns.
@@ -224,7 +200,7 @@ impl Sessions {
         let (mut recent, mut balance) = (Recent::default(), Balance::default());
         loop {
             tokio::time::sleep(TICK).await;
-            let own = self.open.lock().count;
+            let own = self.open.lock().load;
             self.router.context.health.has_sessions(own);
             let others: Vec<u64> = self
                 .router
@@ -256,8 +232,13 @@ impl Sessions {
 
     /// Counts a signal that a device sends without its session in the rate of its user. False if it is over the rate.
     pub(crate) fn may_signal(&self, by: &Identity, bytes: usize) -> bool {
-        let rate = self.rates.of(by);
-        rate.is_none_or(|rate| self.rates.take(&rate, bytes, false).is_ok())
+        let (rates, fans_out) = (&self.limiter.rates, false);
+        let rate = rates.of(&by.user, by.device);
+        rate.is_none_or(|rate| {
+            rates
+                .take(&rate, MessageCost { bytes, fans_out }, false)
+                .is_ok()
+        })
     }
 
     /// Sends every client to another node, and waits until the sessions have ended, at most `within`.
@@ -320,17 +301,22 @@ impl Sessions {
             &self.accounts,
             &self.settings,
             incoming,
-            connection,
+            connection.clone(),
         ));
-        let (_slot, mut session) = match opening.await {
-            Ok(Some(opened)) => {
+        let mut session = match opening.await {
+            Ok(Some(mut opened)) => {
                 let (sessions_max, user) = (self.settings.sessions_max, &opened.identity.user);
                 let Some(slot) = Slot::take(&self.open, sessions_max, user) else {
                     return self.go_elsewhere(outgoing, Elsewhere::Full, is_page);
                 };
                 // The canary tests this node.
                 may_move.store(!user.as_str().starts_with(CANARY), Ordering::Relaxed);
-                (slot, self.begin(opened, outgoing))
+                if let Some(start) = &mut opened.purpose.attach {
+                    let share = WINDOW_BYTES_MAX.unbounded_shr(slot.rank as u32);
+                    start.window_bytes = start.window_bytes.min(share.max(WINDOW_BYTES_MIN));
+                }
+                outgoing.hold(slot, connection.pin_session());
+                self.begin(opened, outgoing)
             }
             Ok(None) => return "closed",
             Err(error) => {
@@ -350,10 +336,10 @@ impl Sessions {
         let context = Arc::new(SessionContext {
             router: Arc::clone(&self.router),
             settings: Arc::clone(&self.settings),
-            rates: Arc::clone(&self.rates),
+            limiter: Arc::clone(&self.limiter),
             identity: opened.identity,
             has_other_devices: AtomicBool::new(opened.has_other_devices),
-            suspect_until: Mutex::new(Instant::now() + opened.suspect_for),
+            is_restricted: AtomicBool::new(opened.is_restricted),
             tasks: self.tasks.clone(),
         });
         Session::new(context, opened.purpose, outgoing)

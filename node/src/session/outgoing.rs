@@ -2,8 +2,8 @@
 //! does not read loses its session, never a message.
 
 use std::pin::{Pin, pin};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
 use futures::channel::mpsc;
@@ -11,6 +11,8 @@ use futures::{FutureExt as _, Stream, StreamExt as _};
 use roost_proto::v1::{ServerFrame, server_frame::Frame};
 use tokio::sync::Notify;
 
+use super::slots::Slot;
+use crate::listener::Pinned;
 use crate::metrics;
 
 /// Creates the queue and returns its two ends, for the session and for the edge. It holds at most `max` frames.
@@ -18,19 +20,28 @@ pub(super) fn channel(max: usize) -> (Outgoing, Frames) {
     // Bounded by `max`, which `Outgoing`, the only sender, checks. A bounded channel would hold memory for frames that
     // are never sent, and most sessions are idle.
     let (sender, receiver) = mpsc::unbounded();
-    let taken = Arc::new(Notify::new());
+    let shared = Arc::new(Shared::default());
     let outgoing = Outgoing {
         frames: sender,
         max,
-        taken: Arc::clone(&taken),
+        shared: Arc::clone(&shared),
         over: AtomicBool::new(false),
     };
     let frames = Frames {
         frames: receiver,
-        taken,
+        shared,
         has_yielded: false,
     };
     (outgoing, frames)
+}
+
+/// The state of both ends.
+#[derive(Debug, Default)]
+struct Shared {
+    /// Notified when the edge has taken a frame.
+    taken: Notify,
+    /// Released with the last end, because frames that a client never reads outlive its session.
+    held: OnceLock<(Slot, Pinned)>,
 }
 
 /// The session's end of the queue.
@@ -38,7 +49,7 @@ pub(super) struct Outgoing {
     /// This is the only sender, so no other task can fill the room that it sees.
     frames: mpsc::UnboundedSender<ServerFrame>,
     max: usize,
-    taken: Arc<Notify>,
+    shared: Arc<Shared>,
     over: AtomicBool,
 }
 
@@ -46,12 +57,17 @@ pub(super) struct Outgoing {
 #[derive(Debug)]
 pub struct Frames {
     frames: mpsc::UnboundedReceiver<ServerFrame>,
-    taken: Arc<Notify>,
+    shared: Arc<Shared>,
     /// Whether this task has yielded to other tasks since the queue was last empty.
     has_yielded: bool,
 }
 
 impl Outgoing {
+    /// Holds the session's slot and connection for as long as the queue exists.
+    pub(super) fn hold(&self, slot: Slot, connection: Pinned) {
+        self.shared.held.get_or_init(|| (slot, connection));
+    }
+
     /// Queues a frame. If there is no room, or the client has gone, the session is over.
     pub(super) fn send(&self, frame: Frame) {
         if !self.queue(frame) {
@@ -79,7 +95,7 @@ impl Outgoing {
     pub(super) async fn room(&self) {
         while !self.has_room() {
             // If a frame is taken between the check and this wait, `Notify` stores the notification.
-            self.taken.notified().await;
+            self.shared.taken.notified().await;
         }
     }
 
@@ -108,7 +124,7 @@ impl Stream for Frames {
         self.has_yielded &= frame.is_ready();
         if let Poll::Ready(Some(_)) = &frame {
             metrics::OUTGOING_FRAMES.handle().decrement(1.0);
-            self.taken.notify_one();
+            self.shared.taken.notify_one();
         }
         frame
     }
@@ -120,7 +136,7 @@ impl Drop for Frames {
         while let Some(Some(_)) = self.frames.next().now_or_never() {
             metrics::OUTGOING_FRAMES.handle().decrement(1.0);
         }
-        self.taken.notify_one();
+        self.shared.taken.notify_one();
     }
 }
 

@@ -228,6 +228,8 @@ impl Receive {
             None => {
                 let others = &self.context.has_other_devices;
                 others.store(response.has_other_devices, Ordering::Relaxed);
+                let is_restricted = &self.context.is_restricted;
+                is_restricted.store(response.is_restricted, Ordering::Relaxed);
                 self.source = Source::Attached(attached);
                 self.grant();
                 // A renewed attachment continues behind the last revision. The client is told of any receipts that it missed, so

@@ -1,32 +1,39 @@
 //! The loop of one session: it hands each frame of the client to the part that it is for, and passes on what the parts answer.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt as _};
 use roost_proto::v1::{
-    ClientFrame, Code, Goodbye, Pong, client_frame::Frame as In, server_frame::Frame as Out,
+    ClientFrame, Code, Goodbye, Pong, ReadAnswer, client_frame::Frame as In,
+    server_frame::Frame as Out,
 };
 use tokio::time::Instant;
 
 use super::acks::Acks;
 use super::outgoing::Outgoing;
 use super::receive::{Event, Purpose, Receive};
-use super::sends::Sends;
+use super::sends::{self, Sends};
 use super::signals::Signals;
 use super::{Broken, SessionContext, refusal};
+use crate::admission::{self, MessageCost};
+use crate::limiter::DeviceRate;
 
 /// A session ends when its client reads so little for this long that nothing can be pushed to it.
 const UNREAD_MAX: Duration = Duration::from_secs(10);
 
 /// Maximum length of an id or name that an answer repeats. Valid ids and names are far shorter: see [`crate::types`].
-const ECHOED_BYTES_MAX: usize = 1024;
+const ECHOED_BYTES_MAX: usize = 128;
 
 /// Why a session ended, as a metric label.
 pub(super) type Reason = &'static str;
 
 /// A session whose device has logged in.
 pub(super) struct Session<'a> {
+    context: Arc<SessionContext>,
+    /// Set by the first frame that is charged: most sessions send none.
+    rate: Option<DeviceRate>,
     sends: Sends,
     acks: Acks,
     signals: Signals,
@@ -46,7 +53,9 @@ impl<'a> Session<'a> {
             sends: Sends::new(Arc::clone(&context)),
             acks: Acks::new(Arc::clone(&context)),
             signals: Signals::new(Arc::clone(&context)),
-            receive: Receive::new(context, purpose),
+            receive: Receive::new(Arc::clone(&context), purpose),
+            context,
+            rate: None,
             outgoing,
             crowded_since: None,
         }
@@ -127,10 +136,14 @@ impl<'a> Session<'a> {
 
     fn on_frame(&mut self, frame: ClientFrame) -> Result<Option<Out>, roost_proto::v1::Error> {
         if echoed_bytes(&frame) > ECHOED_BYTES_MAX {
-            let why = "an id or a name is longer than 1,024 bytes";
+            let why = "an id or a name is longer than 128 bytes";
             return Err(refusal::last(Code::Invalid, why));
         }
         self.receive.client_is_here();
+        let cost = frame.frame.as_ref().and_then(admission::frame);
+        if let Some(Err(error)) = cost.map(|cost| self.charge(cost)) {
+            return Ok(frame.frame.and_then(|frame| rejection(frame, error)));
+        }
         Ok(match frame.frame {
             Some(In::Send(send)) => self.sends.push(send).map(Out::Answer),
             Some(In::Ack(ack)) => self.receive.on_ack(ack.cursor).map_or_else(
@@ -148,7 +161,7 @@ impl<'a> Session<'a> {
                 None
             }
             Some(In::Signal(signal)) => {
-                if self.receive.is_attached() && self.sends.may_signal() {
+                if self.receive.is_attached() {
                     self.signals.send(signal);
                 }
                 None
@@ -167,6 +180,17 @@ impl<'a> Session<'a> {
         })
     }
 
+    /// Charges a frame to the message rate of its user.
+    fn charge(&mut self, cost: MessageCost) -> Result<(), roost_proto::v1::Error> {
+        let (rates, by) = (&self.context.limiter.rates, &self.context.identity);
+        if self.rate.is_none() {
+            self.rate = rates.of(&by.user, by.device);
+        }
+        let has_other_devices = self.context.has_other_devices.load(Ordering::Relaxed);
+        let rate = self.rate.as_ref();
+        rate.map_or(Ok(()), |rate| rates.take(rate, cost, has_other_devices))
+    }
+
     fn end(&self, error: roost_proto::v1::Error) -> Reason {
         let reason = reason_of(error.code());
         self.outgoing.send_last(Out::Goodbye(Goodbye {
@@ -174,6 +198,19 @@ impl<'a> Session<'a> {
             ..Goodbye::default()
         }));
         reason
+    }
+}
+
+/// Returns the response to a frame that exceeds the rate, if the frame has one.
+fn rejection(frame: In, error: roost_proto::v1::Error) -> Option<Out> {
+    match frame {
+        In::Send(send) => Some(Out::Answer(sends::refuse(send.id, send.to, error))),
+        In::Read(mark) => Some(Out::Read(ReadAnswer {
+            from: mark.from,
+            up_to: mark.up_to,
+            error: Some(error),
+        })),
+        In::Signal(_) | In::Hello(_) | In::Ack(_) | In::ReceiptAck(_) | In::Ping(_) => None,
     }
 }
 

@@ -14,12 +14,12 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use prost::Message as _;
-use roost_proto::storage::{self, SendItem, command, outcome};
+use roost_proto::storage::{self, SendItem, outcome};
 use roost_proto::v1::{Code, Error, Kind, Reference, Send, SendAnswer, Status};
+use tokio::runtime::Handle;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-use super::rates::DeviceRate;
 use super::{SessionContext, refusal};
 use crate::metrics;
 use crate::types::{ShardId, UserId, check_message_id};
@@ -42,8 +42,6 @@ pub(super) struct Sends {
     /// Timer of the check for shards that do not answer. It is created when more than half of `in_flight_max` is in flight for
     /// the first time, which most sessions never reach.
     looks: Option<Box<Interval>>,
-    /// Set by the first message: most sessions send nothing.
-    rate: Option<DeviceRate>,
 }
 
 struct Conversation {
@@ -93,19 +91,12 @@ impl Sends {
             in_flight: 0,
             shards: BTreeMap::new(),
             looks: None,
-            rate: None,
         }
     }
 
     /// Queues a message. Returns an answer only if it is refused.
     pub(super) fn push(&mut self, send: Send) -> Option<SendAnswer> {
-        let address = self.room().and_then(|()| self.address(&send));
-        let is_to_group = UserId::is_group(&send.to);
-        let allowed = address.and_then(|address| {
-            self.check_rate(send.body.len(), is_to_group)
-                .map(|()| address)
-        });
-        let (to, shard) = match allowed {
+        let (to, shard) = match self.room().and_then(|()| self.address(&send)) {
             Ok(address) => address,
             Err(error) => return Some(refuse(send.id, send.to, error)),
         };
@@ -125,43 +116,6 @@ impl Sends {
             self.start(&to);
         }
         None
-    }
-
-    /// Counts a signal in the rate of its user. False if it is over the rate.
-    pub(super) fn may_signal(&mut self) -> bool {
-        self.check_rate(0, false).is_ok()
-    }
-
-    /// Counts a message in the rate of its user.
-    fn check_rate(&mut self, body_bytes: usize, is_to_group: bool) -> Result<(), Error> {
-        let SessionContext {
-            rates, identity, ..
-        } = &*self.context;
-        if self.rate.is_none() {
-            self.rate = rates.of(identity);
-        }
-        let Some(rate) = &self.rate else {
-            return Ok(());
-        };
-        let has_other_devices = self.context.has_other_devices.load(Ordering::Relaxed);
-        let fan_out = if is_to_group {
-            rate.check_fan_out()
-        } else {
-            Ok(())
-        };
-        let taken = fan_out.and_then(|()| rates.take(rate, body_bytes, has_other_devices));
-        taken.map_err(|wait| {
-            metrics::LIMITED_SENDS.handle().increment(1);
-            let why = "this user sends more than the server allows";
-            refusal::retryable(Code::Overloaded, why, wait.as_millis() as u64)
-        })
-    }
-
-    /// As `Send.suspect_for_ms`: because of this session, or of another one of the user.
-    fn suspect_for(&self) -> Duration {
-        let user = self.rate.as_ref();
-        let user = user.map_or(Duration::ZERO, DeviceRate::suspect_for);
-        user.max(self.context.suspect_for())
     }
 
     /// The next answers. Waits for ever while nothing is on its way.
@@ -254,14 +208,20 @@ impl Sends {
 
     /// Sends the next batch of a conversation, or removes the conversation if no message waits.
     fn start(&mut self, to: &UserId) {
-        let suspect_for = self.suspect_for();
         let Some(conversation) = self.conversations.get_mut(to) else {
             return;
+        };
+        let items_max = if UserId::is_group(to.as_str()) {
+            let waiting = conversation.behind.iter().take(BATCH_ITEMS);
+            let bodies = waiting.map(|waiting| waiting.item.body.len());
+            self.context.limiter.rates.group_batch_max(bodies)
+        } else {
+            BATCH_ITEMS
         };
         let (mut items, mut sent, mut bytes) = (Vec::new(), Vec::new(), 0);
         while let Some(next) = conversation.behind.front() {
             bytes += next.item.encoded_len();
-            if !items.is_empty() && (items.len() == BATCH_ITEMS || bytes > BATCH_BYTES) {
+            if !items.is_empty() && (items.len() == items_max || bytes > BATCH_BYTES) {
                 break;
             }
             let next = conversation.behind.pop_front().expect("it is not empty");
@@ -281,7 +241,7 @@ impl Sends {
             to: to.to_string(),
             items,
             copies: self.context.has_other_devices.load(Ordering::Relaxed),
-            suspect_for_ms: suspect_for.as_millis() as u64,
+            is_restricted: false,
         };
         let (context, to, shard) = (Arc::clone(&self.context), to.clone(), conversation.shard);
         if conversation.given_up.is_cancelled() {
@@ -292,12 +252,9 @@ impl Sends {
         self.on_their_way.push(Box::pin(async move {
             let answers = tokio::select! {
                 biased;
-                answers = propose(&context, shard, batch) => answers,
+                answers = propose(&context, (&to, shard), batch) => answers,
                 () = given_up.cancelled() => Err(no_answer(Code::Unavailable)),
             };
-            if is_missing(&to, &answers) {
-                Box::pin(context.note_missing()).await;
-            }
             BatchAnswer { to, sent, answers }
         }));
     }
@@ -385,11 +342,21 @@ impl Sends {
     }
 }
 
+/// Batches in flight are completed after the client has disconnected. Fan-out and lookups are
+/// charged by their outcomes, so a client could otherwise avoid the charges.
 impl Drop for Sends {
     fn drop(&mut self) {
         metrics::IN_FLIGHT_SENDS
             .handle()
             .decrement(self.in_flight as f64);
+        // When the process ends there is no runtime.
+        if !self.is_idle()
+            && let Ok(runtime) = Handle::try_current()
+        {
+            let rest = std::mem::take(&mut self.on_their_way).count();
+            let stopping = self.context.router.context.shutdown.clone();
+            runtime.spawn(stopping.run_until_cancelled_owned(rest));
+        }
     }
 }
 
@@ -425,38 +392,24 @@ fn address(send: &Send) -> Result<UserId, Error> {
 
 async fn propose(
     context: &SessionContext,
-    shard: ShardId,
+    (to, shard): (&UserId, ShardId),
     batch: storage::Send,
 ) -> Result<Vec<SendAnswer>, Error> {
     let asked = batch.items.len();
-    let command = command::Command::Send(batch);
-    let outcome = context
-        .router
-        .propose(shard, command, context.timeout())
-        .await;
-    match outcome.map(|outcome| outcome.outcome) {
-        Ok(Some(outcome::Outcome::Send(send))) if send.answers.len() == asked => {
-            let fan_out = Duration::from_micros(send.fan_out_us);
-            context.rates.charge(&context.identity, fan_out);
-            Ok(send.answers)
-        }
-        Ok(Some(outcome::Outcome::Refused(error))) => Err(error),
-        Ok(_) => Err(refusal::retryable(
+    let from = (&context.identity.user, &context.is_restricted);
+    let limiter = &context.limiter;
+    let outcome = limiter.send(from, (to, shard), batch, context.timeout());
+    match outcome.await?.outcome {
+        Some(outcome::Outcome::Send(send)) if send.answers.len() == asked => Ok(send.answers),
+        _ => Err(refusal::retryable(
             Code::Internal,
             "unexpected answer from the leader",
             0,
         )),
-        Err(error) => Err(refusal::from_router(&error)),
     }
 }
 
-/// Whether the recipient is a person without an account. Groups have random names.
-fn is_missing(to: &UserId, answers: &Result<Vec<SendAnswer>, Error>) -> bool {
-    let mut errors = answers.iter().flatten().filter_map(|it| it.error.as_ref());
-    !UserId::is_group(to.as_str()) && errors.any(|error| error.code() == Code::NotFound)
-}
-
-fn refuse(id: String, to: String, error: Error) -> SendAnswer {
+pub(super) fn refuse(id: String, to: String, error: Error) -> SendAnswer {
     SendAnswer {
         id,
         to,

@@ -2,13 +2,18 @@
 
 use std::sync::atomic::AtomicUsize;
 
-use roost_proto::storage::{Done, SendOutcome};
+use roost_proto::peer::{
+    LookupState, Response, ShardRequest, ShardResponse, request, response, shard_request,
+    shard_response,
+};
+use roost_proto::storage::{Done, SendOutcome, command};
 use roost_proto::v1::Cursor;
 
 use super::*;
 use crate::config::Config;
 use crate::router::Router;
 use crate::session::{SessionSettings, tests::context};
+use crate::shard::too_many_lookups;
 use crate::testing::{Script, answered, command_of, failed, router, router_of};
 
 /// A cluster that accepts every message.
@@ -366,39 +371,52 @@ async fn without_a_leader_everything_is_refused_and_may_come_again() {
     assert_eq!(sends.in_flight, 0);
 }
 
-/// Goal: a recipient without an account is counted for its sender, and the shards learn when there were too many. Method: the sender's
-/// shard says so after the second one.
-#[tokio::test(start_paused = true)]
-async fn recipients_without_an_account_make_their_sender_a_suspect() {
-    let unknown = || refusal::last(Code::NotFound, "no such user");
-    let counted = AtomicUsize::new(0);
-    let script = Arc::new(Script::new(move |_, request| match command_of(request)? {
-        command::Command::Send(send) => {
-            let answers = send.items.into_iter();
-            let answers = answers.map(|item| refuse(item.id, send.to.clone(), unknown()));
-            answered(outcome::Outcome::Send(SendOutcome {
-                answers: answers.collect(),
-                ..SendOutcome::default()
-            }))
+/// A cluster in which no recipient has an account, and the second lookup spends the budget.
+fn without_accounts() -> Arc<Script> {
+    let lookups = AtomicUsize::new(0);
+    Arc::new(Script::new(move |_, request| {
+        let is_spent = || lookups.load(Ordering::Relaxed) >= 2;
+        if let Some(request::Request::Shard(ShardRequest {
+            request: Some(shard_request::Request::ReadLookups(read)),
+            ..
+        })) = &request.request
+        {
+            let state = shard_response::Response::Lookups(LookupState {
+                wait_ms: if is_spent() { 60_000 } else { 0 },
+                unknown: read.peers.clone(),
+            });
+            let response = Some(response::Response::Shard(ShardResponse {
+                response: Some(state),
+            }));
+            return Some(Response { response });
         }
-        _ => answered(match counted.fetch_add(1, Ordering::Relaxed) {
-            0 => outcome::Outcome::Done(Done { more: false }),
-            _ => outcome::Outcome::Refused(refusal::retryable(Code::TooManyRequests, "", 60_000)),
-        }),
-    }));
+        answered(match command_of(request)? {
+            command::Command::Send(send) if send.is_restricted => {
+                outcome::Outcome::Refused(too_many_lookups(0))
+            }
+            command::Command::Send(send) => outcome::Outcome::Send(SendOutcome {
+                answers: vec![SendAnswer::default(); send.items.len()],
+                has_no_account: true,
+            }),
+            _ if lookups.fetch_add(1, Ordering::Relaxed) == 0 => {
+                outcome::Outcome::Done(Done { more: false })
+            }
+            _ => outcome::Outcome::Refused(too_many_lookups(60_000)),
+        })
+    }))
+}
+
+#[tokio::test(start_paused = true)]
+async fn recipients_without_an_account_restrict_their_sender() {
+    let script = without_accounts();
     let mut sends = sends(&script);
+    let mut delays = Vec::new();
     for to in ["bob", "carol", "dave"] {
         assert_eq!(sends.push(send(to, 1)), None);
-        all(&mut sends).await;
+        let error = sends.next().await.remove(0).error;
+        delays.push(error.map(|error| error.retry_after_ms));
     }
-    let suspected = script
-        .proposed()
-        .into_iter()
-        .filter_map(|command| match command {
-            command::Command::Send(send) => Some(send.suspect_for_ms > 0),
-            _ => None,
-        });
-    assert_eq!(suspected.collect::<Vec<_>>(), [false, false, true]);
+    assert_eq!(delays, [None, None, Some(60_000)]);
 
     // Regression: replies to a user who had deleted the account kept a bot from answering others.
     let before = script.proposed().len();
@@ -406,4 +424,19 @@ async fn recipients_without_an_account_make_their_sender_a_suspect() {
     assert_eq!(bot.push(send("bob", 1)), None);
     all(&mut bot).await;
     assert_eq!(script.proposed().len(), before + 1, "only the message");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_disconnects_is_still_charged() {
+    let script = without_accounts();
+    let mut sends = sends(&script);
+    assert_eq!(sends.push(send("bob", 1)), None);
+    assert!(futures::poll!(std::pin::pin!(sends.next())).is_pending());
+    drop(sends);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let last = script.proposed().pop();
+    assert!(
+        matches!(last, Some(command::Command::LookUp(_))),
+        "{last:?}"
+    );
 }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use roost_proto::peer::SignalRequest;
-use roost_proto::storage::{SeeDevice, command};
-use roost_proto::v1::{Presence, Signal, signal};
+use roost_proto::storage::{FanOut, SeeDevice, command};
+use roost_proto::v1::{Error, Presence, Signal, signal};
 use tokio::sync::watch::error::RecvError;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -122,8 +122,12 @@ async fn speak(
         tokio::select! {
             Ok(now) = changed(&mut presence, next_at) => {
                 // Boxed, because every session that is online has this task, and seldom announces anything.
-                Box::pin(announce(&context, &told, &now)).await;
-                told = now;
+                match Box::pin(announce(&context, &told, &now)).await {
+                    Ok(()) => told = now,
+                    // Retried for as long as the session lasts.
+                    Err(_) if presence.has_changed().is_ok() => presence.mark_changed(),
+                    Err(_) => {}
+                }
                 next_at = Instant::now() + ANNOUNCE_EVERY;
             }
             Some(said) = others.recv() => drop(Box::pin(send(&context.router, *said)).await),
@@ -137,17 +141,22 @@ async fn speak(
     Box::pin(leave(&context)).await;
 }
 
-/// Tells the contacts the new presence of the user.
-async fn announce(context: &SessionContext, told: &Presence, now: &Presence) {
+/// Tells the contacts the new presence of the user. Fails while the user's fan-out rate is in debt.
+async fn announce(context: &SessionContext, told: &Presence, now: &Presence) -> Result<(), Error> {
     let (router, by) = (&*context.router, &context.identity);
-    if let Some(audience) = Audience::of(router, by).await {
+    let signals = async {
+        let Some(audience) = Audience::of(router, by).await else {
+            return FanOut::default();
+        };
         let is_new = now.online && !told.online;
         let now = signal::Signal::Presence(now.clone());
-        audience.tell(router, by, &now, is_new).await;
-    }
+        audience.tell(router, by, &now, is_new).await
+    };
+    context.limiter.broadcast(&by.user, signals).await?;
     if told.online && !now.online {
         note_absence(context).await;
     }
+    Ok(())
 }
 
 /// Tells the contacts that the user has left, unless the device is back.
@@ -156,7 +165,9 @@ async fn leave(context: &SessionContext) {
     let audience = Audience::of(router, by).await;
     if let Some(audience) = audience.filter(|audience| !audience.is_attached) {
         let gone = signal::Signal::Presence(Presence::default());
-        audience.tell(router, by, &gone, false).await;
+        // This follows an announcement, so it is charged but never rejected.
+        let fan_out = Some(audience.tell(router, by, &gone, false).await);
+        context.limiter.rates.charge_fan_out(&by.user, fan_out);
         note_absence(context).await;
     }
 }

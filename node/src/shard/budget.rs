@@ -1,7 +1,7 @@
 //! The cluster's budget of text messages to phones. Text messages cost money, and bots ask for many.
 //!
 //! One shard keeps the whole budget, wherever the phone numbers belong: a number's own shard can be computed by everybody, and a part for
-//! each shard would be used up on purpose. `accounts/sign_up.rs` says which shard it is.
+//! each shard would be used up on purpose. `limiter/sms.rs` says which shard it is.
 
 use roost_proto::storage::{Applied, Limits, Outcome, TakeText};
 use roost_proto::v1::{Code, Error as Refusal};
@@ -9,10 +9,17 @@ use roost_proto::v1::{Code, Error as Refusal};
 use super::refusal::{done, refusal, refused_for};
 use super::step::{DAY_MS, Step, day};
 
-/// Takes one text message from the budget of today (UTC, shard time). A repeated command takes no second one, unless another request came
-/// between.
+/// Reserves one SMS in today's budget (UTC, shard time), or refunds one. A repeated command counts
+/// once, unless another one came between.
 pub(super) fn take_text(step: &mut Step<'_, '_>, text: &TakeText) -> Outcome {
     if step.sums.last_text == text.request {
+        return done(false);
+    }
+    if text.is_refund {
+        if step.sums.texts_day == step.today() {
+            step.sums.texts = step.sums.texts.saturating_sub(1);
+        }
+        step.sums.last_text = text.request;
         return done(false);
     }
     match take(&mut step.sums, &step.limits, text.request) {

@@ -66,7 +66,7 @@ fn tell_read(step: &mut Step<'_, '_>, read: &Read) -> Result<(), Error> {
     };
     if user.devices.len() > 1 && room::is_half_free(step, &user, entries::entry_bytes(&envelope)) {
         let ttl_ms = notices::TTL_MS;
-        let seq = entries::append(step, &read.user, &mut user, envelope, ttl_ms, false)?;
+        let seq = entries::append(step, &read.user, &mut user, envelope, ttl_ms, None)?;
         count_as_delivered(&mut user, seq);
         step.txn.put_user(&read.user, user);
     }
@@ -85,7 +85,7 @@ fn append(
     let from = step.hash(name);
     match room::make(step, name, user, from, bytes)? {
         Vacancy::Free { counted } => {
-            let seq = entries::append(step, name, user, envelope, ttl_ms, counted)?;
+            let seq = entries::append(step, name, user, envelope, ttl_ms, counted.then_some(from))?;
             count_as_delivered(user, seq);
         }
         Vacancy::Later | Vacancy::None(_) => step.effects.dropped_copies += 1,

@@ -111,12 +111,11 @@ pub(super) fn replace(
 
 /// The answer for a device that exists.
 pub(super) fn added(user: &User, device: &Device) -> Outcome {
-    Outcome {
-        outcome: Some(outcome::Outcome::Device(DeviceOutcome {
-            device: device.device,
-            incarnation: user.incarnation,
-        })),
-    }
+    Outcome::from(outcome::Outcome::Device(DeviceOutcome {
+        device: device.device,
+        incarnation: user.incarnation,
+        is_pin_verified: false,
+    }))
 }
 
 /// Removes a device. Entries no longer wait for it.
@@ -286,7 +285,7 @@ pub(super) fn store(step: &mut Step<'_, '_>, name: &str, mut user: User) -> Resu
     let before = step.account(name)?;
     if before.is_none() {
         step.sums.accounts += 1;
-        erasure::undo(step, name, &user);
+        erasure::undo(step, name, &user)?;
     }
     let before = before.map_or(0, |user| user.devices.len());
     let devices = user.devices.len();

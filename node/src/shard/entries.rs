@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use roost_proto::storage::{Entry, QueueShare, User};
 use roost_proto::v1::{Cursor, Envelope};
 
@@ -28,21 +29,9 @@ pub(super) struct EntryHeader {
     pub(super) bytes: u64,
     pub(super) accepted_ms: u64,
     pub(super) expires_ms: u64,
-    /// Whether the entry counts in its holder's share of the queue.
-    pub(super) counted: bool,
+    /// The user in whose share of the queue the entry counts, if any.
+    holder: Option<UserHash>,
     texts: Option<texts::Places>,
-}
-
-impl EntryHeader {
-    /// As [`holder`].
-    fn holder(&self) -> &str {
-        let group = self.in_group.as_ref().map_or("", |at| &at.group);
-        if self.from.is_empty() {
-            group
-        } else {
-            &self.from
-        }
-    }
 }
 
 /// Where a message is in its group, and who has it.
@@ -60,13 +49,9 @@ pub(super) fn entry_bytes(envelope: &Envelope) -> u64 {
     (envelope.body.len() + envelope.id.len() + envelope.from.len()) as u64
 }
 
-/// Who holds the room that an entry takes: its sender, or the group whose notice it is.
-pub(super) fn holder(envelope: &Envelope) -> &str {
-    if envelope.from.is_empty() {
-        &envelope.group
-    } else {
-        &envelope.from
-    }
+/// Returns the user in whose share of the queue an entry counts, if any.
+pub(super) fn holder(entry: &Entry) -> Option<UserHash> {
+    entry.holder[..].try_into().ok().map(UserHash)
 }
 
 /// Whether an entry has a sender that gets receipts for it. Notices have none, and for a copy of a message the receipts
@@ -75,19 +60,19 @@ pub(super) fn has_sender(envelope: &Envelope) -> bool {
     !envelope.from.is_empty() && envelope.to.is_empty()
 }
 
-/// Adds an entry and returns its seq. The caller has made room for it, and stores `user`.
+/// Adds an entry and returns its seq. It counts in the share of `holder`, the user who has caused
+/// it. The caller has made room for it, and stores `user`.
 pub(super) fn append(
     step: &mut Step<'_, '_>,
     name: &str,
     user: &mut User,
     envelope: Envelope,
     ttl_ms: u64,
-    counted: bool,
+    holder: Option<UserHash>,
 ) -> Result<u64, Error> {
     let seq = user.next_seq;
     let bytes = entry_bytes(&envelope);
-    if counted {
-        let holder = step.hash(holder(&envelope));
+    if let Some(holder) = holder {
         let mut share = share(step, name, holder)?;
         share.entries += 1;
         share.bytes += bytes;
@@ -109,7 +94,7 @@ pub(super) fn append(
         envelope: Some(envelope),
         accepted_ms,
         expires_ms,
-        counted,
+        holder: holder.map_or_else(Bytes::new, |it| Bytes::copy_from_slice(&it.0)),
     };
     let home = step.home();
     step.txn.put_new_row(&Key::Entry(home, name, seq), &entry);
@@ -130,6 +115,7 @@ pub(super) fn headers(
     let rows = numbered::rows(&*step.txn, seqs, |seq| Key::Entry(home, name, seq));
     let headers = rows.take(max).map(|row| {
         let (seq, entry): (u64, Entry) = row?;
+        let holder = holder(&entry);
         let envelope = entry.envelope.unwrap_or_default();
         Ok(EntryHeader {
             seq,
@@ -147,7 +133,7 @@ pub(super) fn headers(
             sent_at_ms: envelope.sent_at_ms,
             accepted_ms: entry.accepted_ms,
             expires_ms: entry.expires_ms,
-            counted: entry.counted,
+            holder,
         })
     });
     headers.collect()
@@ -172,12 +158,11 @@ pub(super) fn empty(
     let Some(envelope) = entry.envelope.as_mut().filter(may) else {
         return Ok(());
     };
-    let holder = step.hash(holder(envelope));
     let bytes = std::mem::take(&mut envelope.body).len() as u64;
     envelope.is_withdrawn = true;
     user.bytes = less(user.bytes, bytes);
     step.sums.queued_bytes = less(step.sums.queued_bytes, bytes);
-    if entry.counted {
+    if let Some(holder) = holder(&entry) {
         let mut share = share(step, name, holder)?;
         share.bytes = less(share.bytes, bytes);
         let key = Key::QueueShare(step.home(), name, holder);
@@ -213,7 +198,7 @@ pub(super) fn remove(
     reduce_shares(step, name, gone)
 }
 
-/// What the counted entries of a [holder](holder) take of a queue.
+/// What the counted entries of a holder take of a queue.
 pub(super) fn share(
     step: &mut Step<'_, '_>,
     name: &str,
@@ -225,14 +210,14 @@ pub(super) fn share(
 
 /// Removes deleted entries from their senders' shares.
 fn reduce_shares(step: &mut Step<'_, '_>, name: &str, gone: &[EntryHeader]) -> Result<(), Error> {
-    let mut shares: BTreeMap<&str, QueueShare> = BTreeMap::new();
-    for entry in gone.iter().filter(|entry| entry.counted) {
-        let share = shares.entry(entry.holder()).or_default();
+    let mut shares: BTreeMap<UserHash, QueueShare> = BTreeMap::new();
+    for entry in gone {
+        let Some(holder) = entry.holder else { continue };
+        let share = shares.entry(holder).or_default();
         share.entries += 1;
         share.bytes += entry.bytes;
     }
     for (holder, freed) in shares {
-        let holder = step.hash(holder);
         let held = share(step, name, holder)?;
         let left = QueueShare {
             entries: less(held.entries, freed.entries),

@@ -4,7 +4,7 @@
 //! Rows of other users that remember this user (ids, chains, read marks) hold the same hash, and disappear when their time
 //! is over. The user's name is left only in what other users have not fetched yet: messages and receipts.
 
-use roost_proto::storage::{FormerAccount, User};
+use roost_proto::storage::{AccountRow, FormerAccount, User};
 
 use super::step::Step;
 use crate::storage::Error;
@@ -12,8 +12,9 @@ use crate::storage::keys::{self, Key};
 
 /// Deletes everything that is stored under the user's id. Entries and receipts are gone already, because they are counted
 /// and their senders must be told.
-pub(super) fn erase(step: &mut Step<'_, '_>, name: &str, user: &User) {
+pub(super) fn erase(step: &mut Step<'_, '_>, name: &str, user: &User) -> Result<(), Error> {
     let home = step.home();
+    let account: Option<AccountRow> = step.txn.row(&Key::AccountRow(home, name))?;
     step.txn.delete_hot::<User>(&Key::User(home, name));
     // Ranges, because the store removes the bytes of deleted ranges from its files within a stated time.
     for range in keys::rows_of_user(home, name) {
@@ -23,9 +24,11 @@ pub(super) fn erase(step: &mut Step<'_, '_>, name: &str, user: &User) {
         incarnation: user.incarnation,
         next_device: user.next_device,
         next_revision: user.next_revision,
+        lookups_full_ms: account.map_or(0, |account| account.lookups_full_ms),
     };
     let key = Key::FormerAccount(home, step.hash(name));
     step.txn.put_row(&key, &former);
+    Ok(())
 }
 
 /// Whether there was an account of this user id, and no account was created since.
@@ -49,11 +52,22 @@ pub(super) fn new_user(step: &Step<'_, '_>, name: &str) -> Result<User, Error> {
 }
 
 /// Deletes what remained of the account before, because the new account's row holds its numbers.
-pub(super) fn undo(step: &mut Step<'_, '_>, name: &str, user: &User) {
-    if user.incarnation > 1 {
-        let key = Key::FormerAccount(step.home(), step.hash(name));
-        step.txn.delete_row(&key);
+pub(super) fn undo(step: &mut Step<'_, '_>, name: &str, user: &User) -> Result<(), Error> {
+    if user.incarnation == 1 {
+        return Ok(());
     }
+    let lookups_full_ms = former(step, name)?.map_or(0, |former| former.lookups_full_ms);
+    if lookups_full_ms > step.now() {
+        let key = Key::AccountRow(step.home(), name);
+        let account = AccountRow {
+            lookups_full_ms,
+            ..step.txn.row(&key)?.unwrap_or_default()
+        };
+        step.txn.put_row(&key, &account);
+    }
+    let key = Key::FormerAccount(step.home(), step.hash(name));
+    step.txn.delete_row(&key);
+    Ok(())
 }
 
 fn former(step: &Step<'_, '_>, name: &str) -> Result<Option<FormerAccount>, Error> {

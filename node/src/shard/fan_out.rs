@@ -22,12 +22,7 @@ use super::step::Step;
 use super::{entries, group_ticks, numbered, outbox, withdrawals};
 use crate::storage::Error;
 use crate::storage::keys::Key;
-
-/// What the limits allow in this time, a member can write at once.
-const BURST_US: u64 = 10_000_000;
-
-/// So many people who get a message cost as much as the message itself.
-const PEOPLE_EACH: u64 = 10;
+use crate::types::UserHash;
 
 pub(super) const NOT_A_MEMBER: &str = "there is no such group, or you are not a member";
 
@@ -43,8 +38,6 @@ pub(super) struct Writer {
     /// The sender's number and row, or why nothing is taken.
     sender: Result<(u64, MemberRow), Refusal>,
     others: Vec<Recipient>,
-    /// What the messages cost, in microseconds. The sender's own rate counts it for all groups together.
-    pub(super) cost_us: u64,
 }
 
 impl Writer {
@@ -69,41 +62,8 @@ impl Writer {
         Ok(Self {
             sender,
             others: others.collect(),
-            cost_us: 0,
         })
     }
-}
-
-/// Lets a member pay for a message, which costs as much as it causes: it is stored for each recipient. So a large group costs more than a
-/// small one, and a few bytes cannot fill the disks. Returns the price in microseconds.
-fn pay(
-    step: &Step<'_, '_>,
-    sender: &mut MemberRow,
-    recipients: usize,
-    body_bytes: usize,
-) -> Result<u64, Refusal> {
-    let micros = |amount: u64, per_second: u64| match per_second {
-        0 => 0,
-        _ => amount.saturating_mul(1_000_000) / per_second,
-    };
-    let (limits, recipients) = (&step.limits, recipients as u64);
-    let of_people = micros(recipients / PEOPLE_EACH, limits.messages_per_second);
-    let of_bytes = micros(recipients * body_bytes as u64, limits.bytes_per_second);
-    let now_us = step.now().saturating_mul(1000);
-    let paid_us = sender.paid_until_us.max(now_us);
-    let wait_us = (paid_us - now_us).saturating_sub(BURST_US);
-    if wait_us > 0 {
-        return Err(Refusal {
-            retry_after_ms: wait_us.div_ceil(1000),
-            ..refusal(
-                Code::Overloaded,
-                "this member writes more to the group than the server allows",
-            )
-        });
-    }
-    let price_us = of_people.max(of_bytes);
-    sender.paid_until_us = paid_us.saturating_add(price_us);
-    Ok(price_us)
 }
 
 /// Passes a message on to all members but its sender, or gives the reason why not. The caller stores `user`, the group's row.
@@ -111,11 +71,11 @@ pub(super) fn post(
     step: &mut Step<'_, '_>,
     group: &str,
     user: &mut User,
-    writer: &mut Writer,
+    writer: &Writer,
     envelope: Envelope,
     ttl_ms: u64,
 ) -> Result<Result<(), Refusal>, Error> {
-    let (number, sender) = match &mut writer.sender {
+    let (number, sender) = match &writer.sender {
         Ok((number, sender)) => (*number, sender),
         Err(refusal) => return Ok(Err(refusal.clone())),
     };
@@ -124,12 +84,6 @@ pub(super) fn post(
     {
         return Ok(Err(refused));
     }
-    match pay(step, sender, writer.others.len(), envelope.body.len()) {
-        Ok(price_us) => writer.cost_us += price_us,
-        Err(refused) => return Ok(Err(refused)),
-    }
-    let key = Key::Member(step.home(), group, number);
-    step.txn.put_row(&key, sender);
     group_ticks::begin(step, group, user, number, &writer.others)?;
     let envelope = placed(group, user, envelope);
     let without_room = send(step, &writer.others, &envelope, ttl_ms)?;
@@ -187,6 +141,8 @@ pub(super) fn deliver(step: &mut Step<'_, '_>, message: &GroupMessage) -> Result
         },
         ..GroupAnswer::default()
     };
+    // A notice counts for the user who has changed the group, so more groups give no larger share.
+    let holder = step.hash(told.as_ref().map_or(&envelope.from, |told| &told.by));
     let mut full = Vec::new();
     for recipient in &message.to {
         let member = Member {
@@ -218,7 +174,7 @@ pub(super) fn deliver(step: &mut Step<'_, '_>, message: &GroupMessage) -> Result
             },
             ..envelope.clone()
         };
-        if !append(step, member.user, envelope, ttl_ms)? {
+        if !append(step, member.user, envelope, ttl_ms, holder)? {
             full.push(recipient.user.clone());
         }
     }
@@ -263,6 +219,7 @@ fn append(
     name: &str,
     envelope: Envelope,
     ttl_ms: u64,
+    holder: UserHash,
 ) -> Result<bool, Error> {
     let Some(mut user) = step.account(name)? else {
         return Ok(false);
@@ -274,7 +231,6 @@ fn append(
         return Ok(true);
     }
     let bytes = entries::entry_bytes(&envelope);
-    let holder = step.hash(entries::holder(&envelope));
     let counted = match room::make(step, name, &mut user, holder, bytes)? {
         Vacancy::Free { counted } => Some(counted),
         // The sender has its answer and does not try again, so the queue exceeds its bound until the entries are deleted.
@@ -282,7 +238,14 @@ fn append(
         Vacancy::None(_) => None,
     };
     if let Some(counted) = counted {
-        entries::append(step, name, &mut user, envelope, ttl_ms, counted)?;
+        entries::append(
+            step,
+            name,
+            &mut user,
+            envelope,
+            ttl_ms,
+            counted.then_some(holder),
+        )?;
     }
     step.txn.put_user(name, user);
     Ok(counted.is_some())

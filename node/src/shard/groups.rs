@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use prost::Message as _;
 use roost_proto::accounts::Profile;
 use roost_proto::storage::change_group::Action;
 use roost_proto::storage::{
@@ -17,7 +18,7 @@ use roost_proto::v1::{Code, Cursor, Envelope, GroupNotice, GroupRole, Kind};
 
 use super::fan_out::{self, NOT_A_MEMBER};
 use super::group_ticks::{self, MEMBERS_MAX};
-use super::refusal::{done, refused, refused_for, retry_later};
+use super::refusal::{done, refused};
 use super::roster::{Roster, is_person, only_removes, shown_member};
 use super::step::{DAY_MS, Step};
 use super::{erasure, outbox, timetable};
@@ -35,6 +36,9 @@ const NOTICE_TTL_MS: u64 = 30 * DAY_MS;
 
 /// How long members wait for the news of others who have joined, if some shards do not answer.
 const NEWS_MS: u64 = 1_000;
+
+/// Bytes that a name in a notice takes besides its own.
+const NAME_OVERHEAD_BYTES: usize = 4;
 
 /// How many old ticks one job deletes.
 const FORGET_STEP: usize = 256;
@@ -66,11 +70,11 @@ pub(super) fn change(step: &mut Step<'_, '_>, change: &ChangeGroup) -> Result<Ou
         Action::Create(edit) => {
             after.add(&[by], by);
             after.begin();
-            apply(step, &before, after, by, edit, false)
+            apply(step, &before, after, by, edit)
         }
-        Action::Manage(edit) => apply(step, &before, after, by, edit, false),
+        Action::Manage(edit) => apply(step, &before, after, by, edit),
         Action::Edit(edit) => match before.check_right(by, edit) {
-            Ok(()) => apply(step, &before, after, by, edit, false),
+            Ok(()) => apply(step, &before, after, by, edit),
             Err(refusal) => Ok(refusal),
         },
         // Members are not told of a new code.
@@ -83,7 +87,7 @@ pub(super) fn change(step: &mut Step<'_, '_>, change: &ChangeGroup) -> Result<Ou
             Ok(refused(Code::NotFound, "this invitation is not valid"))
         }
         Action::Join(_) if !after.add(&[by], by) => Ok(refused(Code::QueueFull, FULL)),
-        Action::Join(_) => apply(step, &before, after, by, &nothing, true),
+        Action::Join(_) => apply(step, &before, after, by, &nothing),
     }
 }
 
@@ -113,14 +117,13 @@ fn adds_a_member(edit: &GroupEdit) -> bool {
     add.any(|user| is_person(user) && !removed.contains(user))
 }
 
-/// Applies an edit to `after`, and stores and tells all that differs from `before`. `joins`: `by` has joined with a code.
+/// Applies an edit to `after`, and stores and tells all that differs from `before`.
 fn apply(
     step: &mut Step<'_, '_>,
     before: &Roster,
     mut after: Roster,
     by: &str,
     edit: &GroupEdit,
-    joins: bool,
 ) -> Result<Outcome, Error> {
     if !after.apply(by, edit) {
         return Ok(refused(Code::QueueFull, FULL));
@@ -140,10 +143,6 @@ fn apply(
         } else {
             Cause::Wish
         };
-        if cause == Cause::Wish && !after.pay(step.now(), joins) {
-            let why = "this group changes too often";
-            return Ok(refused_for(retry_later(Code::Overloaded, why)));
-        }
         let told = GroupNotice {
             by: by.to_owned(),
             has_new_picture,
@@ -322,7 +321,7 @@ fn store(
         if let Some(job) = after.user.group_job.take() {
             timetable::remove(step, job);
         }
-        erasure::erase(step, &after.name, &after.user);
+        erasure::erase(step, &after.name, &after.user)?;
         return Ok(true);
     }
     for member in gone {
@@ -336,7 +335,7 @@ fn store(
         }
     }
     if before.members.is_empty() {
-        erasure::undo(step, &after.name, &after.user);
+        erasure::undo(step, &after.name, &after.user)?;
     }
     step.txn.put_row(&Key::Group(home, &after.name), &after.row);
     after.put_user(step);
@@ -373,6 +372,17 @@ fn tell(
         }
     }
     outbox::post(step, &new, &envelope, NOTICE_TTL_MS, Membership::Begins)?;
+    if !new.is_empty() {
+        // Pays in advance for `tell_news`, which names each new member, twice if they have a role.
+        let names = new
+            .iter()
+            .map(|new| match after.members[&new.number].role() {
+                GroupRole::Admin | GroupRole::Owner => 2 * (new.user.len() + NAME_OVERHEAD_BYTES),
+                GroupRole::Member | GroupRole::Unspecified => new.user.len() + NAME_OVERHEAD_BYTES,
+            });
+        let bytes = envelope.encoded_len() + names.sum::<usize>();
+        step.count_fan_out(after.members.len(), bytes);
+    }
     outbox::post(step, former, &envelope, NOTICE_TTL_MS, Membership::Ends)?;
     if let Some(news) = &news {
         let missed = fan_out::send(step, &old, news, NOTICE_TTL_MS)?;

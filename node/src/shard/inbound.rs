@@ -39,10 +39,8 @@ pub(super) fn take(step: &mut Step<'_, '_>, inbound: &Inbound) -> Result<Outcome
     if number > before.number {
         step.txn.put_row(&key, &Number { number });
     }
-    Ok(Outcome {
-        outcome: Some(outcome::Outcome::Inbound(InboundOutcome {
-            number,
-            dropped,
-        })),
-    })
+    Ok(Outcome::from(outcome::Outcome::Inbound(InboundOutcome {
+        number,
+        dropped,
+    })))
 }

@@ -1,58 +1,90 @@
-//! Counts the phone numbers of which a user learns whether they have an account: looked up, added to a group, or refused as recipients.
+//! The lookup budget: the number of users about whom a user may learn whether they have an account.
 //!
-//! The count is in the state, and not in a leader's memory, because it takes weeks to come back: otherwise each new leader would give a
-//! user who tries all numbers another address book.
+//! Each peer is charged once, so a user can look up an address book again, or create groups from
+//! it, for free. The budget is in the state, because each new leader would otherwise refill it.
 
-use roost_proto::storage::{AccountRow, LookUp, Outcome};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use roost_proto::storage::{AccountRow, LookUp, Lookups, Outcome};
 use roost_proto::v1::{Code, Error as Refusal};
 
 use super::account;
 use super::refusal::{done, refusal, refused, refused_for};
 use super::step::Step;
+use crate::admission::LOOKUPS;
+use crate::auth::ClusterSecret;
+use crate::limits::Gcra;
 use crate::storage::Error;
+use crate::storage::keys::Key;
 
-/// Numbers that a user may learn about at once: an address book.
-const AT_ONCE_MAX: u64 = 2_100;
+/// Maximum number of remembered peers per user, 8 bytes each. Beyond it the oldest are dropped.
+const REMEMBERED_MAX: usize = 8_192;
 
-/// The time after which a user may learn about another number: 100 an hour.
-const EACH_MS: u64 = 36_000;
-
-/// Counts numbers that a user asks about, or has learned about already. The refusal says when the user may ask again.
-pub(super) fn look_up(step: &mut Step<'_, '_>, up: &LookUp) -> Result<Outcome, Error> {
-    if step.account(&up.user)?.is_none() {
-        return Ok(refused(Code::NotFound, "no such account"));
-    }
-    let (mut row, now) = (account::row(step, &up.user)?, step.now());
-    if row.last_lookup != up.question {
-        let cost_ms = EACH_MS * u64::from(up.numbers);
-        let back_ms = row.looked_up_ms.max(now).saturating_add(cost_ms);
-        let wait_ms = over_ms(back_ms, now);
-        if wait_ms > 0 && !up.has_happened {
-            return Ok(too_many(wait_ms));
-        }
-        (row.looked_up_ms, row.last_lookup) = (back_ms, up.question);
-        account::put(step, &up.user, &row);
-    }
-    Ok(match suspect_for_ms(&row, now) {
-        wait_ms @ 1.. if up.has_happened => too_many(wait_ms),
-        _ => done(false),
-    })
-}
-
-/// How long a user may learn about no further number, because there were too many. 0 for most users.
+/// Returns the hash under which `user` remembers `peer`.
 #[must_use]
-pub fn suspect_for_ms(row: &AccountRow, now_ms: u64) -> u64 {
-    over_ms(row.looked_up_ms, now_ms)
+pub fn lookup_hash(secret: &ClusterSecret, user: &str, peer: &str) -> u64 {
+    secret.number("lookup", &[user.as_bytes(), peer.as_bytes()])
 }
 
-fn over_ms(back_ms: u64, now_ms: u64) -> u64 {
-    back_ms.saturating_sub(now_ms.saturating_add(AT_ONCE_MAX * EACH_MS))
+/// Returns the time until the budget allows one more lookup; 0 if it does now.
+#[must_use]
+pub fn lookup_wait_ms(account: &AccountRow, now_ms: u64) -> u64 {
+    let now = Duration::from_millis(now_ms);
+    let wait = budget(account).wait(now, LOOKUPS.each, LOOKUPS.burst);
+    wait.as_millis() as u64
 }
 
-fn too_many(wait_ms: u64) -> Outcome {
-    let why = "you have asked about too many phone numbers";
-    refused_for(Refusal {
+/// Returns the error for a request that exceeds the budget.
+#[must_use]
+pub fn too_many_lookups(wait_ms: u64) -> Refusal {
+    let why = "you have looked up too many phone numbers";
+    Refusal {
         retry_after_ms: wait_ms,
         ..refusal(Code::TooManyRequests, why)
+    }
+}
+
+/// Charges the peers that the user has not paid for yet.
+pub(super) fn look_up(step: &mut Step<'_, '_>, lookup: &LookUp) -> Result<Outcome, Error> {
+    if step.account(&lookup.user)?.is_none() {
+        return Ok(refused(Code::NotFound, "no such account"));
+    }
+    let key = Key::Lookups(step.home(), &lookup.user);
+    let mut row: Lookups = step.txn.row(&key)?.unwrap_or_default();
+    let mut new: BTreeSet<u64> = lookup.peers.iter().copied().collect();
+    for known in &row.peers {
+        new.remove(known);
+    }
+    let mut account = account::row(step, &lookup.user)?;
+    let wait_before_ms = lookup_wait_ms(&account, step.now());
+    if !new.is_empty() {
+        let (mut budget, cost) = (budget(&account), LOOKUPS.cost(new.len()));
+        let now = Duration::from_millis(step.now());
+        if lookup.has_happened {
+            budget.charge(now, cost);
+        } else if let Err(wait) = budget.try_charge(now, cost, LOOKUPS.burst) {
+            return Ok(refused_for(too_many_lookups(wait.as_millis() as u64)));
+        }
+        account.lookups_full_ms = budget.0.as_millis() as u64;
+        account::put(step, &lookup.user, &account);
+        row.peers.extend(new);
+        let surplus = row.peers.len().saturating_sub(REMEMBERED_MAX);
+        row.peers.drain(..surplus);
+        step.txn.put_row(&key, &row);
+    }
+    let wait_ms = lookup_wait_ms(&account, step.now());
+    if wait_ms > 0 && wait_before_ms == 0 {
+        // The sessions learn from their new attachments that they are restricted.
+        step.attach_again(&lookup.user);
+    }
+    Ok(if wait_ms > 0 && lookup.has_happened {
+        refused_for(too_many_lookups(wait_ms))
+    } else {
+        done(false)
     })
+}
+
+fn budget(account: &AccountRow) -> Gcra<Duration> {
+    Gcra(Duration::from_millis(account.lookups_full_ms))
 }

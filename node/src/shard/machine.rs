@@ -13,6 +13,7 @@ use super::{
     media, outbox, prefetch, published, queue, receipts, renumber, senders, services, sign_up,
     sweep, users, wakes,
 };
+use crate::admission;
 use crate::auth::ClusterSecret;
 use crate::storage::Error;
 use crate::types::ShardId;
@@ -71,7 +72,9 @@ impl Machine for UserShard {
         prefetch::fetch(&mut step, batch)?;
         let mut outcomes = Vec::with_capacity(batch.commands.len());
         for command in &batch.commands {
-            outcomes.push(dispatch(&mut step, command)?);
+            let mut outcome = dispatch(&mut step, command)?;
+            outcome.fan_out = step.fan_out.take();
+            outcomes.push(outcome);
         }
         let effects = step.finish();
         Ok(BatchOutcome { outcomes, effects })
@@ -91,7 +94,8 @@ fn dispatch(step: &mut Step<'_, '_>, command: &Command) -> Result<Outcome, Error
     let Some(command) = &command.command else {
         return Ok(refused(Code::Internal, "an empty command"));
     };
-    if subject(command).is_some_and(|user| !step.owns(user)) {
+    let subject = admission::command(command).subject;
+    if subject.is_some_and(|user| !step.owns(user)) {
         return Ok(refused(
             Code::Invalid,
             "the user id is malformed or belongs to another shard",
@@ -151,39 +155,5 @@ fn dispatch(step: &mut Step<'_, '_>, command: &Command) -> Result<Outcome, Error
         | Kind::PreferLeader(_)
         | Kind::RecoverShard(_)
         | Kind::PauseMoves(_) => Ok(refused(Code::Internal, "a command for the meta shard")),
-    }
-}
-
-/// The user whose rows a command changes. `None` if a command can name several users: then its module checks each.
-fn subject(command: &Kind) -> Option<&str> {
-    match command {
-        Kind::Send(send) => Some(&send.to),
-        Kind::Ack(ack) => Some(&ack.user),
-        Kind::Read(read) => Some(&read.user),
-        Kind::ReceiptAck(ack) => Some(&ack.user),
-        Kind::AddDevice(add) => Some(&add.user),
-        Kind::RemoveDevice(remove) => Some(&remove.user),
-        Kind::RemoveAccount(remove) => Some(&remove.user),
-        Kind::Trim(trim) => Some(&trim.user),
-        Kind::RequestPin(request) => Some(&request.user),
-        Kind::LookUp(up) => Some(&up.user),
-        Kind::Register(register) => Some(&register.user),
-        Kind::CreateLink(link) => Some(&link.user),
-        Kind::RenameDevice(rename) => Some(&rename.user),
-        Kind::SeeDevice(see) => Some(&see.user),
-        Kind::SetBlocked(set) => Some(&set.user),
-        Kind::SetLock(set) => Some(&set.user),
-        Kind::Suspend(suspend) => Some(&suspend.user),
-        Kind::SetContact(set) => Some(&set.user),
-        Kind::Subscribe(subscribe) => Some(&subscribe.user),
-        Kind::SetProfile(set) => Some(&set.user),
-        Kind::Publish(publish) => Some(&publish.user),
-        Kind::Retract(retract) => Some(&retract.user),
-        Kind::ChangeGroup(change) => Some(&change.group),
-        Kind::SetPush(set) => Some(&set.user),
-        Kind::ChangeMedia(change) => Some(&change.user),
-        Kind::AddAppUser(add) => Some(&add.user),
-        Kind::ChangeService(change) => Some(&change.user),
-        _ => None,
     }
 }

@@ -137,7 +137,7 @@ pub use asleep::need;
 pub use effects::{Effects, SenderFill, UserFill};
 pub use groups::NAMES_MAX;
 pub use known::KnownRows;
-pub use lookups::suspect_for_ms;
+pub use lookups::{lookup_hash, lookup_wait_ms, too_many_lookups};
 pub use lost::{AHEAD, DROPPED_SEQ, Leap, SKIPPED_MAX, is_foreign};
 pub use machine::{BatchOutcome, Machine, UserShard};
 pub use published::{DEVICE_NAMES, DEVICE_NOTES, ITEMS_MAX, TOPIC_DEFAULT, TOPIC_PRIVATE};

@@ -134,15 +134,22 @@ fn append(
         notice,
         notice::Notice::ContactChanged(_) | notice::Notice::Undelivered(_)
     );
+    let peer = match &notice {
+        notice::Notice::ContactChanged(change) if change.step() != Subscription::Unspecified => {
+            change.contact.as_ref().map(|peer| step.hash(&peer.user))
+        }
+        _ => None,
+    };
     let envelope = envelope(step, notice);
     let bytes = entries::entry_bytes(&envelope);
+    let holder = peer.filter(|_| !room::is_ample(step, user, bytes));
     let has_room = if is_by_others {
         room::is_half_free(step, user, bytes)
     } else {
         room::is_free(step, user, bytes)
     };
     if !user.devices.is_empty() && has_room {
-        entries::append(step, name, user, envelope, TTL_MS, false)?;
+        entries::append(step, name, user, envelope, TTL_MS, holder)?;
     }
     Ok(())
 }

@@ -12,6 +12,7 @@
 
 use std::collections::BTreeMap;
 
+use prost::Message as _;
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
     GroupMessage, Membership, MessageCopy, Number, OutboxHead, OutboxItem, OutboxRow, OutboxTrim,
@@ -144,6 +145,7 @@ pub(super) fn post(
     ttl_ms: u64,
     membership: Membership,
 ) -> Result<(), Error> {
+    step.count_fan_out(to.len(), message.encoded_len());
     for (destination, members) in by_shard(step, to) {
         for members in members.chunks(GROUP_ROW_USERS_MAX) {
             let mut head = head(step, destination)?;

@@ -65,12 +65,10 @@ pub(super) fn ack(step: &mut Step<'_, '_>, ack: &Ack) -> Result<Outcome, Error> 
     };
     let more = cursor.seq < wanted_seq;
     step.txn.put_user(&ack.user, user);
-    Ok(Outcome {
-        outcome: Some(outcome::Outcome::Ack(AckOutcome {
-            cursor: Some(cursor),
-            more,
-        })),
-    })
+    Ok(Outcome::from(outcome::Outcome::Ack(AckOutcome {
+        cursor: Some(cursor),
+        more,
+    })))
 }
 
 /// Moves `done_seq` to the slowest device's cursor, deletes a first step of entries, and tells the senders. The caller

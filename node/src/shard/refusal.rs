@@ -36,14 +36,10 @@ pub(crate) fn refused(code: Code, message: &str) -> Outcome {
 
 /// As [`refused`], for an error that says more than its code and message.
 pub(super) fn refused_for(error: Error) -> Outcome {
-    Outcome {
-        outcome: Some(outcome::Outcome::Refused(error)),
-    }
+    Outcome::from(outcome::Outcome::Refused(error))
 }
 
 /// The outcome of a command that is done. `more` asks for another command of the same kind.
 pub(crate) fn done(more: bool) -> Outcome {
-    Outcome {
-        outcome: Some(outcome::Outcome::Done(roost_proto::storage::Done { more })),
-    }
+    Outcome::from(outcome::Outcome::Done(roost_proto::storage::Done { more }))
 }

@@ -1,7 +1,7 @@
 //! Room in a queue: how much of it a sender may hold, and which entries are evicted for a new one.
 //!
-//! A sender, with all its devices, holds at most as much of a queue as is still free ([`Bound`]). Entries are counted
-//! per sender only when more than an eighth of the queue is taken, so most messages need only one comparison.
+//! All messages and notices that one user causes hold at most as much of a queue as is still free ([`Bound`]). They are
+//! counted only when more than an eighth of the queue is taken, so most messages need only one comparison.
 //!
 //! Entries that some device has acknowledged are kept for the other devices until their room is needed. Then the oldest
 //! of them are evicted. Their senders have been told that they are delivered, or are told now. The other devices find a
@@ -42,8 +42,7 @@ pub(super) fn make(
     from: UserHash,
     bytes: u64,
 ) -> Result<Vacancy, Error> {
-    let (entries, all_bytes) = bounds(step, user);
-    if entries.is_ample(1) && all_bytes.is_ample(bytes) {
+    if is_ample(step, user, bytes) {
         return Ok(Vacancy::Free { counted: false });
     }
     let mut evicted = 0;
@@ -58,6 +57,12 @@ pub(super) fn make(
         }
     }
     Ok(Vacancy::Free { counted: true })
+}
+
+/// Whether the queue is so empty that one more entry need not count in its holder's share.
+pub(super) fn is_ample(step: &Step<'_, '_>, user: &User, bytes: u64) -> bool {
+    let (entries, all_bytes) = bounds(step, user);
+    entries.is_ample(1) && all_bytes.is_ample(bytes)
 }
 
 /// Whether there is room for one more entry without removing others.

@@ -14,11 +14,6 @@ use crate::storage::Error;
 use crate::storage::keys::Key;
 use crate::types::{APP_GROUP, UserId};
 
-/// A change takes this time for each member who is told of it, and so much can be taken at once. A group of 1,000 changes 30 times in a
-/// row, and then every two seconds.
-const CHANGE_MS: u64 = 2;
-const CHANGES_AT_ONCE_MS: u64 = 60_000;
-
 /// The rows of a group, while a command works on them.
 #[derive(Clone, PartialEq)]
 pub(super) struct Roster {
@@ -123,7 +118,7 @@ impl Roster {
             GroupRole::Admin => edit.roles.is_empty() && !edit.remove.iter().any(is_owner),
             GroupRole::Member | GroupRole::Unspecified => false,
         };
-        if may || (only_removes(edit) && edit.remove == [by]) {
+        if may || edit.only_removes(by) {
             Ok(())
         } else {
             Err(refused(
@@ -179,7 +174,7 @@ impl Roster {
                 joining: Joining::Asked.into(),
                 by: by.to_owned(),
                 since: self.user.next_seq,
-                ..MemberRow::default()
+                joined_at: None,
             };
             self.members.insert(number, member);
             self.numbers.insert((*user).to_owned(), number);
@@ -224,20 +219,6 @@ impl Roster {
         if let Some(member) = self.members.values_mut().rev().max_by_key(rank) {
             member.set_role(GroupRole::Owner);
         }
-    }
-
-    /// Counts a change that all members are told of. False if there were too many. Users who join by an invitation have a budget of their own,
-    /// so that one who joins and leaves for ever does not stop the members' changes.
-    pub(super) fn pay(&mut self, now_ms: u64, joins: bool) -> bool {
-        let price_ms = CHANGE_MS * self.members.len() as u64;
-        let paid_until_ms = if joins {
-            &mut self.row.joins_paid_until_ms
-        } else {
-            &mut self.row.paid_until_ms
-        };
-        let paid_ms = now_ms.max(*paid_until_ms);
-        *paid_until_ms = paid_ms.saturating_add(price_ms);
-        paid_ms <= now_ms.saturating_add(CHANGES_AT_ONCE_MS)
     }
 
     /// What the members hear of a change. `None` if they hear nothing: users who were only asked are none of their business.

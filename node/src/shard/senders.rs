@@ -16,11 +16,11 @@ use super::effects::SenderFill;
 use super::ids::PairId;
 use super::known::RowIndex;
 use super::lost::DROPPED_SEQ;
-use super::refusal::{refusal, retry_later};
+use super::refusal::{refusal, refused_for, retry_later};
 use super::room::{self, Vacancy};
 use super::step::{CLOCK_AHEAD_MAX_MS, DAY_MS, Step};
 use super::{
-    account, chains, delivered, entries, fan_out, group_ticks, ids, lost, media, outbox,
+    account, chains, delivered, entries, fan_out, group_ticks, ids, lookups, lost, media, outbox,
     read_marks, uses, withdrawals,
 };
 use crate::sabotage::{self, Break};
@@ -30,7 +30,7 @@ use crate::types::{UserId, check_message_id};
 
 /// Takes messages of one sender device to one recipient, in order.
 pub(super) fn send(step: &mut Step<'_, '_>, send: &Send) -> Result<Outcome, Error> {
-    let (mut answers, mut fan_out_us) = (Vec::with_capacity(send.items.len()), 0);
+    let (mut answers, mut has_no_account) = (Vec::with_capacity(send.items.len()), false);
     if !UserId::is_valid(&send.from) {
         let invalid = || refusal(Code::Invalid, "no valid sender");
         answers.extend(
@@ -40,6 +40,13 @@ pub(super) fn send(step: &mut Step<'_, '_>, send: &Send) -> Result<Outcome, Erro
         );
     } else {
         let mut pair = PairRows::load(step, send)?;
+        // This precedes every other check, so that none of them can reveal the account.
+        if send.is_restricted && !pair.sender.has_accepted {
+            pair.store(step);
+            return Ok(refused_for(lookups::too_many_lookups(0)));
+        }
+        let is_missing = pair.recipient.as_ref().is_none_or(|user| user.removed);
+        has_no_account = is_missing && !UserId::is_group(&send.to);
         for item in &send.items {
             answers.push(pair.take(step, item)?);
         }
@@ -56,15 +63,12 @@ pub(super) fn send(step: &mut Step<'_, '_>, send: &Send) -> Result<Outcome, Erro
                 answer.last_removal_seq = last_removal_seq;
             }
         }
-        fan_out_us = pair.writer.as_ref().map_or(0, |writer| writer.cost_us);
         pair.store(step);
     }
-    Ok(Outcome {
-        outcome: Some(outcome::Outcome::Send(SendOutcome {
-            answers,
-            fan_out_us,
-        })),
-    })
+    Ok(Outcome::from(outcome::Outcome::Send(SendOutcome {
+        answers,
+        has_no_account,
+    })))
 }
 
 /// The rows of one sender device and one recipient, while a command works on them. They are taken out of the batch: until
@@ -81,10 +85,6 @@ struct PairRows<'a> {
     writer: Option<fan_out::Writer>,
     /// The sender's other devices get a copy of each accepted message.
     copies: bool,
-    /// As [`Send::suspect_for_ms`].
-    suspect_for_ms: u64,
-    /// Nothing is remembered of earlier messages of this device to this recipient.
-    is_new: bool,
     changed: bool,
 }
 
@@ -99,7 +99,6 @@ impl<'a> PairRows<'a> {
         let mut changed = uses::prune(step, &mut usage);
         changed |= ids::forget_before(&mut sender, uses::first_remembered(step, &usage));
         changed |= chains::prune(step, &mut sender.chains);
-        let is_new = sender.chains.is_empty();
         Ok(Self {
             id,
             from: &send.from,
@@ -111,8 +110,6 @@ impl<'a> PairRows<'a> {
             writer: None,
             // A message to oneself reaches all devices anyway.
             copies: send.copies && send.from != send.to,
-            suspect_for_ms: send.suspect_for_ms,
-            is_new,
             changed,
         })
     }
@@ -266,18 +263,10 @@ impl<'a> PairRows<'a> {
         if item.sent_at_ms < oldest_id_ms(step) || item.sent_at_ms <= self.usage.forgotten_ms {
             return Ok(Err(forgotten()));
         }
-        // The refusal must not tell whether the recipient has an account.
         if !UserId::is_group(self.to)
             && let Err(refused) = withdrawals::check(self.from, item)
         {
             return Ok(Err(refused));
-        }
-        if self.suspect_for_ms > 0 && self.is_new {
-            let why = "you have written to too many phone numbers without an account";
-            return Ok(Err(Refusal {
-                retry_after_ms: self.suspect_for_ms,
-                ..refusal(Code::TooManyRequests, why)
-            }));
         }
         let Some(user) = self.recipient.as_ref().filter(|user| !user.removed) else {
             return Ok(Err(refusal(Code::NotFound, "no such user")));
@@ -360,7 +349,14 @@ impl<'a> PairRows<'a> {
             Vacancy::None(code) => return Ok(Err(no_room(code))),
         };
         withdrawals::withdraw(step, self.to, user, &envelope)?;
-        entries::append(step, self.to, user, envelope, ttl_ms, counted)?;
+        entries::append(
+            step,
+            self.to,
+            user,
+            envelope,
+            ttl_ms,
+            counted.then_some(self.id.sender),
+        )?;
         Ok(Ok(()))
     }
 
@@ -377,6 +373,7 @@ impl<'a> PairRows<'a> {
             error: result.err(),
             expired: false,
         };
+        self.sender.has_accepted |= row.place.is_some();
         let part = uses::count(step, &mut self.usage, item.sent_at_ms, old_part);
         let (id, answer_row) = ((part, &item.id[..]), row.clone());
         ids::remember(step, self.id, &mut self.sender, id, answer_row, old_part);

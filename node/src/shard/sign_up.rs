@@ -4,7 +4,9 @@
 //! a PIN: it is computed from the request, and compared by its hash. The answers to a request are the same
 //! whether or not the number has an account.
 
-use roost_proto::storage::{Outcome, PinRequest, Register, RequestPin, SendPin, SignUp, job};
+use roost_proto::storage::{
+    Outcome, PinRequest, Register, RequestPin, SendPin, SignUp, job, outcome,
+};
 use roost_proto::v1::{Code, Error as Refusal};
 
 use super::account::LockUse;
@@ -39,8 +41,12 @@ pub(super) fn request_pin(step: &mut Step<'_, '_>, request: &RequestPin) -> Resu
     let known = row(step, number)?;
     let is_new = known.is_none();
     let mut row = known.unwrap_or_default();
-    if find(&row, &request.request).is_some() {
-        return Ok(done(false));
+    if let Some(at) = find(&row, &request.request) {
+        return Ok(if row.requests[at].call == request.call {
+            done(false)
+        } else {
+            refused(Code::AlreadyExists, "this PIN was requested before")
+        });
     }
     let now = step.now();
     forget_old(&mut row, now);
@@ -53,6 +59,7 @@ pub(super) fn request_pin(step: &mut Step<'_, '_>, request: &RequestPin) -> Resu
         request: request.request.clone(),
         requested_ms: now,
         network: request.network,
+        call: request.call,
         ..PinRequest::default()
     });
     put(step, number, &row);
@@ -130,7 +137,11 @@ pub(super) fn register(step: &mut Step<'_, '_>, new: &Register) -> Result<Outcom
         return Ok(refused_for(refusal));
     }
     put(step, number, &row);
-    devices::replace(step, new, user)
+    let mut added = devices::replace(step, new, user)?;
+    if let Some(outcome::Outcome::Device(device)) = &mut added.outcome {
+        device.is_pin_verified = true;
+    }
+    Ok(added)
 }
 
 /// Deletes requests that no longer count, and with the last one everything about the phone number. This is the work of the

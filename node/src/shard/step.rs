@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use roost_proto::storage::{Applied, Batch, Limits, User};
+use roost_proto::storage::{Applied, Batch, FanOut, Limits, User};
 use roost_proto::v1::{Code, Receipt};
 
 use super::effects::Effects;
@@ -26,6 +26,8 @@ pub(super) struct Step<'t, 's> {
     pub(super) sums: Applied,
     /// All effects but those in the sets below.
     pub(super) effects: Effects,
+    /// The entries that the current command has caused for members of groups.
+    pub(super) fan_out: Option<FanOut>,
     pub(super) shard: ShardId,
     pub(super) shards: u32,
     pub(super) secret: &'t ClusterSecret,
@@ -61,6 +63,7 @@ impl<'t, 's> Step<'t, 's> {
             limits,
             sums,
             effects: Effects::default(),
+            fan_out: None,
             shard,
             shards,
             secret,
@@ -132,6 +135,13 @@ impl<'t, 's> Step<'t, 's> {
             let at = user.devices.iter().position(|d| d.device == device)?;
             Some((user, at))
         }))
+    }
+
+    /// Reports `entries` queue entries of `bytes` each, so that the command's sender pays for them.
+    pub(super) fn count_fan_out(&mut self, entries: usize, bytes: usize) {
+        let fan_out = self.fan_out.get_or_insert_default();
+        fan_out.entries += entries as u64;
+        fan_out.bytes += entries as u64 * bytes as u64;
     }
 
     pub(super) fn wake(&mut self, user: &str) {

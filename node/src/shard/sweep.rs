@@ -61,7 +61,7 @@ fn delete_empty(
                 let mut row: Sender = value::decode(key.what(), &bytes, value)?;
                 ids::forget_before(&mut row, uses::first_part(step.sums.first_id_day));
                 chains::prune(step, &mut row.chains);
-                if row == Sender::default() {
+                if row.chains.is_empty() && row.parts.is_empty() && row.first_ids.is_empty() {
                     step.txn.delete_hot::<Sender>(&key);
                 }
             }

@@ -85,7 +85,7 @@ pub(super) fn remove(
     step.sums.accounts -= 1;
     schedule::clear_expiry(step, name, &mut user);
     if clean(step, name, &mut user)? == Rest::Nothing {
-        erasure::erase(step, name, &user);
+        erasure::erase(step, name, &user)?;
     } else {
         schedule::trim(step, name, &mut user);
         step.txn.put_user(name, user);
@@ -100,7 +100,7 @@ pub(super) fn trim(step: &mut Step<'_, '_>, trim: &Trim) -> Result<Outcome, Erro
     };
     let rest = clean(step, &trim.user, &mut user)?;
     if rest == Rest::Nothing && user.removed {
-        erasure::erase(step, &trim.user, &user);
+        erasure::erase(step, &trim.user, &user)?;
         return Ok(done(false));
     }
     if rest == Rest::Nothing {

@@ -128,7 +128,7 @@ async fn authenticate(
         }
         let tried = match auth.attribute("mechanism") {
             Some(PLAIN) => plain(xmpp, wire, &auth).await?,
-            Some(SCRAM) => scram(xmpp, wire, accounts, &auth).await?,
+            Some(SCRAM) => scram(xmpp, wire, accounts, connection, &auth).await?,
             _ => Err((
                 "invalid-mechanism",
                 "this server offers SCRAM-SHA-256 and PLAIN",
@@ -185,6 +185,7 @@ async fn scram(
     xmpp: &Xmpp,
     wire: &mut impl Wire,
     accounts: &Accounts,
+    connection: &Connection,
     auth: &Element,
 ) -> Result<Proved, End> {
     let wrong = ("malformed-request", "the text is no message of SCRAM");
@@ -196,7 +197,7 @@ async fn scram(
     let Some(last) = ask(wire, &challenge.text).await? else {
         return Ok(Err(wrong));
     };
-    let devices = accounts.devices_with_password(&user).await;
+    let devices = accounts.devices_with_password(connection, &user).await;
     let devices = match devices {
         Ok(devices) => devices,
         Err(error) => return Ok(Err((condition(&error), "the cluster does not answer"))),

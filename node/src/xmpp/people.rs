@@ -62,9 +62,6 @@ pub(super) async fn answer(
     asked: PeopleQuestion,
 ) -> Result<Option<Element>, Failure> {
     let accounts = accounts(xmpp)?;
-    if let PeopleQuestion::SetContact(_) | PeopleQuestion::SetProfile(_) = asked {
-        accounts.count_change(by).await.map_err(failure)?;
-    }
     match asked {
         PeopleQuestion::Contacts(known) => {
             let contacts = accounts.list_contacts(by).await.map_err(failure)?.contacts;
@@ -124,7 +121,6 @@ pub(super) async fn subscribe(
     step: Subscription,
 ) -> Result<(), Failure> {
     let accounts = accounts(xmpp)?;
-    accounts.count_change(by).await.map_err(failure)?;
     let request = SubscribeRequest {
         user: user(xmpp, address)?.to_string(),
         step: step.into(),
@@ -260,7 +256,6 @@ async fn block(
         (false, _) => {}
     }
     for user in users {
-        accounts.count_change(by).await.map_err(failure)?;
         let request = SetBlockedRequest { user, blocked };
         accounts.set_blocked(by, request).await.map_err(failure)?;
     }

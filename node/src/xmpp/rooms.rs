@@ -130,7 +130,6 @@ pub(super) async fn apply(
     change: ChangeGroupRequest,
 ) -> Result<(), Failure> {
     let accounts = accounts(xmpp)?;
-    accounts.count_change(by).await.map_err(failure)?;
     let change = ChangeGroupRequest {
         group: group.to_string(),
         ..change
@@ -189,7 +188,6 @@ pub(super) async fn enter(
     let group = user(xmpp, address)?;
     let (known, is_new) = match accounts.group(by, group.as_str()).await {
         Err(error) if error.code() == Code::NotFound => {
-            accounts.count_change(by).await.map_err(failure)?;
             let request = CreateGroupRequest {
                 group: group.to_string(),
                 name: name_of(&group).to_owned(),

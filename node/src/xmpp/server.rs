@@ -138,6 +138,8 @@ impl XmppServer {
         let opened = timeout(HELLO_TIMEOUT, opening).await;
         match opened.unwrap_or_else(slow) {
             Ok(mut stream) => {
+                // The session of a resumed stream has pinned only its first connection.
+                let _pinned = connection.pin();
                 let end = Box::pin(stream.serve(&mut wire)).await;
                 if end == End::Lost {
                     return stream.lose();

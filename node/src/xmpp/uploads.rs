@@ -8,7 +8,7 @@ use roost_client::Kind;
 use roost_proto::v1::{Envelope, File, Stanza};
 
 use super::messages::Outgoing;
-use super::shared::{Failure, Xmpp, accounts, failure};
+use super::shared::{Failure, Xmpp, failure};
 use super::xml::Element;
 use super::{harmless, ns};
 use crate::accounts::Identity;
@@ -21,7 +21,6 @@ pub(super) async fn slot(
     by: &Identity,
     request: &Element,
 ) -> Result<Element, Failure> {
-    accounts(xmpp)?.count_change(by).await.map_err(failure)?;
     let media = xmpp.gate.media().ok_or_else(|| {
         let why = "the node waits for its cluster";
         ("resource-constraint", why.to_owned())
@@ -37,11 +36,7 @@ pub(super) async fn slot(
         ..NewFile::default()
     };
     // The app may keep no copy, but show the link. So its device has not released the file, as a native one would have.
-    let uploader = Identity {
-        device: 0,
-        ..by.clone()
-    };
-    let id = media.begin(&uploader, new).await.map_err(failure)?;
+    let id = media.begin_for_link(by, new).await.map_err(failure)?;
     let url = |purpose| {
         let link = media.link(by.user.as_str(), &id, purpose, field("filename"));
         format!("{}{link}", xmpp.gate.context.config.web_url())

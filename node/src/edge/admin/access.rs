@@ -26,7 +26,7 @@ impl AdminService {
             .get("authorization")
             .and_then(|value| value.to_str().ok());
         if auth::admin_is_welcome(authorization, &self.router()?.placement().admin_token_hash) {
-            connection.has_logged_in();
+            connection.trust();
             Ok(request.into_inner())
         } else {
             if let Some(calls) = self.refusals.count() {

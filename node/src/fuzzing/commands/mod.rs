@@ -67,8 +67,6 @@ const LIMITS: Limits = Limits {
     device_idle_max_ms: 2 * DAY_MS,
     texts_per_day_max: 4,
     media_bytes_max: 200_000,
-    messages_per_second: 2,
-    bytes_per_second: 1_000,
 };
 
 /// All kinds of commands. Frequent kinds are in the list several times.
@@ -414,11 +412,14 @@ impl Author<'_> {
             Kind::RequestPin(_) => Kind::RequestPin(self.request_pin()),
             Kind::TakeText(_) => Kind::TakeText(TakeText {
                 request: 1 + self.below(4),
+                is_refund: self.rarely(),
             }),
             Kind::LookUp(_) => Kind::LookUp(LookUp {
                 user: self.person(),
-                numbers: 1_000 * u32::from(self.byte() % 3),
-                question: 1 + self.below(8),
+                peers: {
+                    let first = 1_000 * self.below(4);
+                    (first..first + self.of(&[0, 1, 1_100])).collect()
+                },
                 has_happened: self.flag(),
             }),
             Kind::Register(_) => Kind::Register(self.register()),

@@ -20,7 +20,7 @@ impl Author<'_> {
             device,
             to,
             copies: self.flag(),
-            suspect_for_ms: self.rare(|_| HOUR_MS),
+            is_restricted: self.rarely(),
         }
     }
 
@@ -135,6 +135,7 @@ impl Author<'_> {
             user: PHONE.to_owned(),
             request,
             network: self.below(4),
+            call: self.below(4),
         }
     }
 

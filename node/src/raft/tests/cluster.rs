@@ -52,12 +52,11 @@ impl Machine for Counter {
         txn.put(row, value);
         // Also a row that has only a key.
         txn.put(Key::Trim(txn.home(), "counter").encode(), Bytes::new());
-        let outcome = Outcome {
-            outcome: Some(outcome::Outcome::Device(DeviceOutcome {
-                device: u32::try_from(accounts).unwrap(),
-                incarnation: 0,
-            })),
-        };
+        let outcome = Outcome::from(outcome::Outcome::Device(DeviceOutcome {
+            is_pin_verified: false,
+            device: u32::try_from(accounts).unwrap(),
+            incarnation: 0,
+        }));
         Ok(BatchOutcome {
             outcomes: vec![outcome],
             effects: Effects::default(),

@@ -24,11 +24,11 @@ pub(super) fn context(
     config: Config,
 ) -> Arc<SessionContext> {
     let settings = SessionSettings::new(&config, router.context.request_timeout);
-    let rates = SendRates::new(&config.session, Arc::clone(&router));
+    let limiter = Limiter::new(Arc::clone(&router), &config.session);
     Arc::new(SessionContext {
         router,
         settings: Arc::new(settings),
-        rates: Arc::new(rates),
+        limiter,
         identity: Identity {
             user: UserId::parse(user).unwrap(),
             device,
@@ -36,7 +36,7 @@ pub(super) fn context(
             has_password: false,
         },
         has_other_devices: AtomicBool::new(false),
-        suspect_until: Mutex::new(Instant::now()),
+        is_restricted: AtomicBool::new(false),
         tasks: TaskTracker::new(),
     })
 }

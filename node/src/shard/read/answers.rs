@@ -1,22 +1,29 @@
 //! Answers to the questions of users, as far as the rows of their shard suffice. Who may see what is decided here.
 
+use std::collections::BTreeSet;
+
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use roost_proto::accounts::{Group, GroupList, GroupTicks, Profile};
 use roost_proto::peer::{
-    AccountState, DeviceSummary, FindUsers, FoundUsers, ListUsers, ProfileSummary, Published,
-    PublishedItem, PublishedTopic, ReadGroup, ReadGroupTicks, ReadMedia, ReadProfile,
-    ReadPublished, SignalRequest, UserList, UserSummary,
+    AccountState, DeviceSummary, FindUsers, FoundUsers, ListUsers, LookupState, ProfileSummary,
+    Published, PublishedItem, PublishedTopic, ReadGroup, ReadGroupTicks, ReadLookups, ReadMedia,
+    ReadProfile, ReadPublished, SignalRequest, UserList, UserSummary,
 };
 use roost_proto::storage::{Access, Media, MemberRow};
 use roost_proto::v1::{Cursor, signal};
 
 use super::Reader;
-use crate::shard::{TOPIC_DEFAULT, group_ticks, shown_member};
+use crate::auth::ClusterSecret;
+use crate::shard::{TOPIC_DEFAULT, group_ticks, lookup_hash, lookup_wait_ms, shown_member};
 use crate::storage;
 use crate::types::{Invalid, UserId};
 
 /// Users in one page of a listing.
 const LIST_USERS_MAX: usize = 500;
+
+/// Maximum number of peers in a lookup for which [`Reader::has_heard_from`] is checked, which takes
+/// three reads each. In a larger lookup they are charged like strangers.
+const RELATED_PEERS_MAX: usize = 100;
 
 /// Why a question has no answer.
 #[derive(Debug, thiserror::Error)]
@@ -45,6 +52,34 @@ pub(crate) fn account(reader: &Reader<'_>, user: &str) -> Result<AccountState, E
         blocked: reader.blocked(user.as_str())?,
         suspended: row.suspended,
     })
+}
+
+/// Returns a user's lookup budget, and the peers whose lookup would be charged.
+pub(crate) fn lookups(
+    reader: &Reader<'_>,
+    secret: &ClusterSecret,
+    request: ReadLookups,
+    now_ms: u64,
+) -> Result<LookupState, storage::Error> {
+    let user = &request.user;
+    let mut state = LookupState {
+        wait_ms: lookup_wait_ms(&reader.account(user)?, now_ms),
+        unknown: Vec::new(),
+    };
+    if request.only_if_spent && state.wait_ms == 0 {
+        return Ok(state);
+    }
+    let paid: BTreeSet<u64> = reader.lookups(user)?.into_iter().collect();
+    let is_small = request.peers.len() <= RELATED_PEERS_MAX;
+    for peer in request.peers {
+        let is_known = peer == *user
+            || paid.contains(&lookup_hash(secret, user, &peer))
+            || is_small && reader.has_heard_from(secret, user, &peer)?;
+        if !is_known {
+            state.unknown.push(peer);
+        }
+    }
+    Ok(state)
 }
 
 /// A page of the shard's accounts.

@@ -6,7 +6,8 @@ use roost_proto::accounts::Profile;
 use roost_proto::admin::ExportedRow;
 use roost_proto::peer::{ExportUser, UserExport};
 use roost_proto::storage::{
-    AccountRow, Device, Entry, ItemRow, Media, MembershipRow, ReadMarkRow, ReceiptRow, User,
+    AccountRow, Device, Entry, ItemRow, Lookups, Media, MembershipRow, ReadMarkRow, ReceiptRow,
+    User,
 };
 use roost_proto::v1::{Contact, Kind, Range, Receipt};
 use serde_json::{Value, json};
@@ -89,6 +90,12 @@ fn exported(name: &str, user: &User, row: &UserRow) -> Result<Vec<ExportedRow>, 
                 "push_targets": targets.collect::<Vec<_>>(),
             });
             vec![exported_row("settings", &json)]
+        }
+        Key::Lookups(..) => {
+            let row: Lookups = value::decode(what, &row.key, value)?;
+            // The shard has only hashes of these users.
+            let json = json!({ "users": row.peers.len() });
+            vec![exported_row("lookups", &json)]
         }
         Key::Block(_, _, blocked) => {
             vec![exported_row("blocked_user", &json!({ "user": blocked }))]

@@ -19,6 +19,7 @@ pub use queue::{OLDEST_QUEUES_MAX, Slice};
 use super::entries::entry_bytes;
 use super::numbered;
 use super::receipts::receipt_bytes;
+use crate::admission::queues_of;
 use crate::storage::keys::{self, Home, Key};
 use crate::storage::{Column, Error, Read, Rows, value};
 use crate::types::{DeviceId, ShardId, UserId};
@@ -320,15 +321,6 @@ impl<'a> Reader<'a> {
         let rows = self.store.scan(Column::State, range);
         let rows = decoded(rows, max, |_, key, _| name_of(key));
         Ok(rows?.into_iter().flatten().collect())
-    }
-}
-
-/// How many queues an outbox item changes. A message of a group changes one for each member, and takes as long.
-#[must_use]
-pub fn queues_of(item: &OutboxItem) -> usize {
-    match &item.content {
-        Some(Content::GroupMessage(message)) => message.to.len().max(1),
-        _ => 1,
     }
 }
 

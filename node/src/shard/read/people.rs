@@ -1,10 +1,13 @@
 //! What users know of each other.
 
 use roost_proto::accounts::Profile;
-use roost_proto::storage::{GroupRow, GroupTicks, ItemRow, MemberRow, MembershipRow, TopicRow};
+use roost_proto::storage::{
+    GroupRow, GroupTicks, ItemRow, Lookups, MemberRow, MembershipRow, TopicRow,
+};
 use roost_proto::v1::Contact;
 
 use super::{Reader, decoded, numbered};
+use crate::auth::ClusterSecret;
 use crate::storage::keys::{self, Key};
 use crate::storage::{Column, Error, value};
 
@@ -58,6 +61,34 @@ impl Reader<'_> {
         }
         let key = Key::Contact(self.home, name, other);
         Ok(Some(value::get(self.store, &key)?.unwrap_or_default()))
+    }
+
+    /// Returns the hashes of the peers that a user has paid for looking up.
+    ///
+    /// # Errors
+    /// As [`Reader::applied`].
+    pub fn lookups(&self, name: &str) -> Result<Vec<u64>, Error> {
+        let row: Option<Lookups> = value::get(self.store, &Key::Lookups(self.home, name))?;
+        Ok(row.unwrap_or_default().peers)
+    }
+
+    /// Whether `peer` has written to a user recently, or has a presence subscription with them.
+    ///
+    /// # Errors
+    /// As [`Reader::applied`].
+    pub fn has_heard_from(
+        &self,
+        secret: &ClusterSecret,
+        name: &str,
+        peer: &str,
+    ) -> Result<bool, Error> {
+        let contact = self.contact(name, peer)?.unwrap_or_default();
+        if contact.sees || contact.is_seen || contact.is_asked {
+            return Ok(true);
+        }
+        let range = keys::senders_of(self.home, secret.user_hash(name), secret.user_hash(peer));
+        let first = self.store.scan(Column::State, range).next();
+        Ok(first.transpose()?.is_some())
     }
 
     /// What other people see of a user.

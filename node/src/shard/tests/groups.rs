@@ -1,6 +1,5 @@
 //! Groups: who gets their messages, in which order, and who may change them.
 
-use bytes::Bytes;
 use prost::Message as _;
 use roost_proto::storage::change_group::Action;
 use roost_proto::storage::command::Command;
@@ -602,50 +601,53 @@ fn ticks_end_after_a_month_also_in_a_silent_group() {
     assert_eq!(jobs, [], "nothing is left to do");
 }
 
+/// Goal: no command writes to the members of a group without reporting it, so its sender pays.
 #[test]
-fn a_group_that_changes_all_the_time_is_slowed_down_but_can_be_left() {
+fn a_command_reports_at_least_the_entries_and_bytes_that_it_causes() {
     let mut shard = shard();
-    let many: Vec<_> = (3..MEMBERS_MAX).map(|n| format!("user{n}")).collect();
+    let many: Vec<_> = (0..200).map(|n| format!("user{n}")).collect();
+    for user in &many {
+        shard.add(user, "phone");
+    }
     let many: Vec<_> = many.iter().map(String::as_str).collect();
-    assert_eq!(shard.done(change("alice", &many, &[])), Ok(false));
-    let rename = |n| change_by("alice", false, &format!("name {n}"), &[], &[]);
-    let renamed = (0..100).take_while(|n| shard.done(rename(*n)).is_ok());
-    assert!((20..40).contains(&renamed.count()));
-    assert_eq!(shard.done(rename(0)), Err(Code::Overloaded));
-    let and_removes_nobody = change_by("alice", false, "name", &[], &["nobody"]);
-    assert_eq!(shard.done(and_removes_nobody), Err(Code::Overloaded));
-    assert_eq!(shard.done(change("bob", &[], &["bob"])), Ok(false));
-    shard.now_ms += 3_000;
-    assert_eq!(shard.done(rename(0)), Ok(false));
+    let message = Command::Send(roost_proto::storage::Send {
+        from: "alice".into(),
+        device: 1,
+        to: GROUP.into(),
+        items: vec![item(1), item(2)],
+        ..Default::default()
+    });
+    for command in [
+        change("alice", &many, &[]),
+        message,
+        change_by("alice", false, "another name", &[], &[]),
+        change("alice", &[], &many[..100]),
+        change("bob", &[], &["bob"]),
+    ] {
+        let before = shard.read().applied().unwrap();
+        let reported = shard.apply(vec![command]).remove(0).fan_out.unwrap();
+        shard.settle();
+        let after = shard.read().applied().unwrap();
+        let entries = after.queued_entries - before.queued_entries;
+        let bytes = after.queued_bytes - before.queued_bytes;
+        assert!(
+            (entries..2 * entries).contains(&reported.entries),
+            "{entries}: {reported:?}"
+        );
+        assert!(bytes <= reported.bytes, "{bytes}: {reported:?}");
+    }
 }
 
-/// Goal: a few bytes cannot fill the disks by way of a large group, however the sender connects. Others in the group go on.
 #[test]
-fn a_message_to_a_group_costs_its_sender_as_much_as_it_causes() {
-    let written = |people: usize, body_bytes: usize| {
-        let mut shard = shard();
-        let many: Vec<_> = (0..people).map(|n| format!("user{n}")).collect();
-        let many: Vec<_> = many.iter().map(String::as_str).collect();
-        assert_eq!(shard.done(change("alice", &many, &[])), Ok(false));
-        shard.limits.messages_per_second = 200;
-        shard.limits.bytes_per_second = 1 << 20;
-        let body = Bytes::from(vec![b'x'; body_bytes]);
-        let say = |shard: &mut Shard, from: &str, position| {
-            let item = SendItem {
-                body: body.clone(),
-                ..item(position)
-            };
-            shard.say(from, GROUP, item)
-        };
-        let sent = (1..10_000).take_while(|at| say(&mut shard, "alice", *at).is_ok());
-        let sent = sent.count();
-        let next = sent as u64 + 1;
-        assert_eq!(say(&mut shard, "alice", next), Err(Code::Overloaded));
-        assert_eq!(say(&mut shard, "bob", 1), Ok(Status::Accepted));
-        shard.now_ms += 60_000;
-        assert_eq!(say(&mut shard, "alice", next), Ok(Status::Accepted));
-        sent
-    };
-    assert_eq!(written(998, 10), 21, "two in a second, and 20 at once");
-    assert_eq!(written(198, 64 << 10), 1);
+fn the_notices_of_all_groups_count_in_the_share_of_the_user_who_causes_them() {
+    let mut shard = Shard::new();
+    shard.add("carol", "phone");
+    shard.limits.queue_entries_max = 80;
+    for number in 0..200 {
+        let create = create_group(&format!("group.{number}"), "carol", &["bob"]);
+        assert_eq!(shard.done(create), Ok(false));
+        shard.settle();
+    }
+    assert_eq!(shard.user("bob").entries, 45);
+    assert_eq!(shard.say("alice", "bob", item(1)), Ok(Status::Accepted));
 }

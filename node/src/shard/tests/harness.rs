@@ -283,8 +283,6 @@ pub(crate) fn limits() -> Limits {
         device_idle_max_ms: 30 * DAY_MS,
         texts_per_day_max: 1000,
         media_bytes_max: 200_000,
-        messages_per_second: 0,
-        bytes_per_second: 0,
     }
 }
 

@@ -311,67 +311,70 @@ fn nonsense_is_refused_without_a_panic() {
     assert_eq!(shard.say("alice", "bob", eternal), Ok(Status::Accepted));
 }
 
-/// Goal: a user who has written to too many numbers without an account learns of no further number whether it has one, and goes on to
-/// write to friends.
+/// Goal: a user whose lookup budget is spent goes on writing to friends, and learns nothing else.
 #[test]
-fn a_suspect_writes_only_to_known_recipients() {
+fn a_restricted_user_writes_only_to_known_recipients() {
     let mut shard = Shard::new();
     shard.add("carol", "phone");
     assert_eq!(shard.say("alice", "bob", item(1)), Ok(Status::Accepted));
-    let mut answer = |to: &str, position| {
-        let send = Send {
+    // Regression: any final answer, which costs nothing, made its recipient a known one.
+    let mut too_large = item(1);
+    too_large.set_refuse(Code::TooLarge);
+    assert_eq!(shard.say("alice", "carol", too_large), Err(Code::TooLarge));
+    let mut send = |to: &str| {
+        shard.one(Command::Send(Send {
             from: "alice".into(),
             device: 1,
             to: to.into(),
-            items: vec![item(position)],
-            suspect_for_ms: 5_000,
+            items: vec![item(2)],
+            is_restricted: true,
             ..Send::default()
-        };
-        let answer = shard.send(send).remove(0);
-        answer
-            .error
-            .map(|error| (error.code(), error.retryable, error.retry_after_ms))
+        }))
     };
-    assert_eq!(answer("bob", 2), None);
-    let refused = Some((Code::TooManyRequests, true, 5_000));
-    assert_eq!([answer("carol", 1), answer("nobody", 1)], [refused; 2]);
+    assert!(matches!(send("bob"), outcome::Outcome::Send(_)));
+    let rejected = outcome::Outcome::Refused(crate::shard::too_many_lookups(0));
+    assert_eq!(
+        [send("carol"), send("nobody")],
+        [rejected.clone(), rejected]
+    );
 }
 
-/// Goal: a user learns about 2,100 numbers at once and 100 an hour, whoever leads the shard. What a user has learned already counts in any
-/// case.
+/// Charges Alice for these peers twice, as after a lost response. Returns the advised delay.
+fn look_up(shard: &mut Shard, peers: std::ops::Range<u64>, has_happened: bool) -> u64 {
+    let lookup = Command::LookUp(LookUp {
+        user: "alice".into(),
+        peers: peers.collect(),
+        has_happened,
+    });
+    let once = shard.one(lookup.clone());
+    assert_eq!(shard.one(lookup), once);
+    match once {
+        outcome::Outcome::Refused(error) => error.retry_after_ms,
+        _ => 0,
+    }
+}
+
+/// Goal: a user learns about 2,100 users at once and 100 an hour, and pays for each of them once.
 #[test]
 fn a_user_learns_about_few_numbers() {
     const HOUR_MS: u64 = 3_600_000;
-    let mut shard = Shard::new();
-    let mut question = 0;
-    let mut ask = |shard: &mut Shard, numbers, has_happened| {
-        question += 1;
-        let up = LookUp {
-            user: "alice".into(),
-            numbers,
-            question,
-            has_happened,
-        };
-        let once = shard.one(Command::LookUp(up.clone()));
-        assert_eq!(shard.one(Command::LookUp(up)), once, "the answer was lost");
-        match once {
-            outcome::Outcome::Refused(error) => error.retry_after_ms,
-            _ => 0,
-        }
-    };
-    assert_eq!(
-        [ask(&mut shard, 1_000, false), ask(&mut shard, 1_000, false)],
-        [0; 2]
-    );
-    assert_eq!(ask(&mut shard, 200, false), HOUR_MS);
-    assert_eq!(ask(&mut shard, 100, true), 0);
-    assert_eq!(ask(&mut shard, 1, false), HOUR_MS / 100);
-    assert_eq!(ask(&mut shard, 100, true), HOUR_MS);
-    let account = shard.read().account("alice").unwrap();
-    assert_eq!(
-        crate::shard::suspect_for_ms(&account, shard.now_ms),
-        HOUR_MS
-    );
+    const EACH_MS: u64 = HOUR_MS / 100;
+    let shard = &mut Shard::new();
+    assert_eq!(look_up(shard, 0..2_000, false), 0);
+    assert_eq!(look_up(shard, 1_900..2_200, false), HOUR_MS);
+    assert_eq!(look_up(shard, 2_000..2_100, false), 0);
+    assert_eq!(look_up(shard, 2_100..2_101, false), EACH_MS);
+    assert_eq!(look_up(shard, 0..2_100, false), 0, "all are paid for");
+    assert_eq!(look_up(shard, 2_100..2_200, true), HOUR_MS + EACH_MS);
     shard.now_ms += 2 * HOUR_MS;
-    assert_eq!(ask(&mut shard, 100, false), 0);
+    assert_eq!(look_up(shard, 2_200..2_300, false), 0);
+}
+
+#[test]
+fn deleting_an_account_does_not_refill_its_lookup_budget() {
+    let shard = &mut Shard::new();
+    assert_eq!(look_up(shard, 0..2_100, false), 0);
+    assert_eq!(shard.done(remove_account("alice")), Ok(false));
+    shard.add("alice", "phone");
+    assert_eq!(look_up(shard, 3_000..3_001, false), 36_000);
 }

@@ -19,6 +19,7 @@ const MINUTE_MS: u64 = 60_000;
 
 fn request(number: u8, network: u64) -> Command {
     Command::RequestPin(RequestPin {
+        call: 1,
         user: PHONE.into(),
         request: vec![number; 32].into(),
         network,

@@ -72,12 +72,10 @@ fn sums(shard: &Shard) -> (Sums, Sums) {
             }
             Key::Entry(_, name, _) => {
                 let entry = decode!(Entry);
-                let envelope = entry.envelope.unwrap();
-                let bytes = entries::entry_bytes(&envelope);
-                let holder = shard.machine.secret.user_hash(entries::holder(&envelope));
+                let bytes = entries::entry_bytes(entry.envelope.as_ref().unwrap());
                 let queue = held.queues.entry(name.into()).or_default();
                 *queue = (queue.0 + 1, queue.1 + bytes);
-                if entry.counted {
+                if let Some(holder) = entries::holder(&entry) {
                     let share = held.shares.entry((name.into(), holder)).or_default();
                     *share = (share.0 + 1, share.1 + bytes);
                 }

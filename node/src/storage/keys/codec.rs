@@ -57,6 +57,7 @@ pub(super) mod ordinal {
     pub(in super::super) const TEXT: u8 = 34;
     pub(in super::super) const INVITER_SHARE: u8 = 35;
     pub(in super::super) const SENT_FILE: u8 = 36;
+    pub(in super::super) const LOOKUPS: u8 = 37;
 }
 
 impl<'a> Key<'a> {
@@ -114,6 +115,7 @@ impl<'a> Key<'a> {
             Self::FormerAccount(..) => "former account",
             Self::Contact(..) => "contact",
             Self::Profile(..) => "profile",
+            Self::Lookups(..) => "lookups",
             Self::Topic(..) => "topic",
             Self::Item(..) => "published item",
             Self::Group(..) => "group",
@@ -215,6 +217,7 @@ impl<'a> Key<'a> {
                 Writer::state(home, o::CONTACT).text(user).text(contact)
             }
             Self::Profile(home, user) => Writer::state(home, o::PROFILE).text(user),
+            Self::Lookups(home, user) => Writer::state(home, o::LOOKUPS).text(user),
             Self::Topic(home, user, topic) => Writer::state(home, o::TOPIC).text(user).text(topic),
             Self::Item(home, user, topic, item) => Writer::state(home, o::ITEM)
                 .text(user)
@@ -332,6 +335,7 @@ impl<'a> Key<'a> {
             ordinal::FORMER_ACCOUNT => Self::FormerAccount(home, r.hash()?),
             ordinal::CONTACT => Self::Contact(home, r.text()?, r.text()?),
             ordinal::PROFILE => Self::Profile(home, r.text()?),
+            ordinal::LOOKUPS => Self::Lookups(home, r.text()?),
             ordinal::TOPIC => Self::Topic(home, r.text()?, r.text()?),
             ordinal::ITEM => Self::Item(home, r.text()?, r.text()?, r.text()?),
             ordinal::GROUP => Self::Group(home, r.text()?),

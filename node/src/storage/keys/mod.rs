@@ -19,8 +19,8 @@ pub use self::ranges::{
     former_devices_of, home_range, inbound_marks, is_set_once, is_user, items_of, jobs_until,
     log_entries, media, media_of, memberships_of, naming_row, outbox_heads, outbox_index_of,
     outbox_of, receipts_of, replica_log_range, replica_state_range, replicas, rows_of_user,
-    sender_uses, senders, sent_ids_before, sent_ids_of_day, sent_ids_of_part, series_of,
-    timed_rows_of_home, topics_of, trims, users,
+    sender_uses, senders, senders_of, sent_ids_before, sent_ids_of_day, sent_ids_of_part,
+    series_of, timed_rows_of_home, topics_of, trims, users,
 };
 use super::Column;
 use crate::types::{DeviceId, ReplicaId, ShardId, UserHash};
@@ -98,7 +98,7 @@ pub enum Key<'a> {
     Trim(Home, &'a str),
     /// State, `R G 17`: `storage.ClusterState`; meta shard only. Overwritten.
     Cluster(Home),
-    /// State, `R G 18 recipient #holder`: `storage.QueueShare`. While this sender, or group, has counted entries in the queue.
+    /// State, `R G 18 recipient #holder`: `storage.QueueShare`. While this user has caused counted entries in the queue.
     QueueShare(Home, &'a str, UserHash),
     /// State, `R G 19 user`: `storage.AccountRow`. While the account exists and the row has any content.
     AccountRow(Home, &'a str),
@@ -140,6 +140,8 @@ pub enum Key<'a> {
     InviterShare(Home, &'a str, UserHash),
     /// State, `R G 36 user #conversation place(8)`: `storage.SentFile`, the file of the user's message at this place. While the file exists.
     SentFile(Home, &'a str, UserHash, u64),
+    /// State, `R G 37 user`: `storage.Lookups`. From the user's first lookup while the account exists.
+    Lookups(Home, &'a str),
 }
 
 /// The parts of a remembered id's key.

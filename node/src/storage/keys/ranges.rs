@@ -110,7 +110,7 @@ pub fn naming_row(key: &Bytes) -> Option<Range<Bytes>> {
 /// Everything that is stored under a user's id. **Each kind of row that belongs to a user must be in this list**: the
 /// erasure of an account deletes these ranges, and an export reads them. The user's own row comes first.
 #[must_use]
-pub fn rows_of_user(home: Home, user: &str) -> [Range<Bytes>; 22] {
+pub fn rows_of_user(home: Home, user: &str) -> [Range<Bytes>; 23] {
     [
         ordinal::USER,
         ordinal::ENTRY,
@@ -134,6 +134,7 @@ pub fn rows_of_user(home: Home, user: &str) -> [Range<Bytes>; 22] {
         ordinal::TEXT,
         ordinal::INVITER_SHARE,
         ordinal::SENT_FILE,
+        ordinal::LOOKUPS,
     ]
     .map(|kind| prefix(Writer::state(home, kind).text(user)))
 }
@@ -205,6 +206,13 @@ pub fn sent_ids_of_part(
 #[must_use]
 pub fn senders(home: Home) -> Range<Bytes> {
     prefix(Writer::state(home, ordinal::SENDER))
+}
+
+/// The sender rows of all devices of one sender, for one recipient.
+#[must_use]
+pub fn senders_of(home: Home, recipient: UserHash, sender: UserHash) -> Range<Bytes> {
+    let rows = Writer::state(home, ordinal::SENDER);
+    prefix(rows.hash(recipient).hash(sender))
 }
 
 /// The use rows of all sender devices.

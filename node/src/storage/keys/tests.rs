@@ -35,7 +35,7 @@ fn layouts_are_frozen() {
         id: "i",
     };
     let (r, h) = (HOME.replica, HOME);
-    let golden: [(Key<'_>, &str); 45] = [
+    let golden: [(Key<'_>, &str); 46] = [
         (Key::Identity, "01"),
         (Key::Plan, "02"),
         (Key::Replica(r), "03 0000000000000102"),
@@ -165,6 +165,7 @@ fn layouts_are_frozen() {
             Key::SentFile(h, "u", hash("c"), 9),
             "0000000000000102 00000003 24 7500 63000000000000000000000000000000 0000000000000009",
         ),
+        (Key::Lookups(h, "u"), "0000000000000102 00000003 25 7500"),
     ];
     for (key, hex) in &golden {
         assert_eq!(to_hex(&key.encode()), hex.replace(' ', ""), "{key:?}");
@@ -198,7 +199,7 @@ struct Parts {
     status: Status,
 }
 
-const KINDS: u8 = 45;
+const KINDS: u8 = 46;
 
 impl Parts {
     fn key(&self) -> Key<'_> {
@@ -261,6 +262,7 @@ impl Parts {
             42 => Key::Text(h, a, hash(b), self.number, self.small % 2 == 1),
             43 => Key::InviterShare(h, a, hash(b)),
             44 => Key::SentFile(h, a, hash(b), self.number),
+            45 => Key::Lookups(h, a),
             _ => unreachable!("`kind` is below KINDS"),
         }
     }
@@ -330,6 +332,7 @@ fn logical<'a>(key: &Key<'a>) -> Vec<Part<'a>> {
         Key::FormerAccount(h, a) => state(h, 24, vec![U(a)]),
         Key::Contact(h, a, b) => state(h, 25, vec![T(a), T(b)]),
         Key::Profile(h, a) => state(h, 26, vec![T(a)]),
+        Key::Lookups(h, a) => state(h, 37, vec![T(a)]),
         Key::Topic(h, a, b) => state(h, 27, vec![T(a), T(b)]),
         Key::Item(h, a, b, c) => state(h, 28, vec![T(a), T(b), T(c)]),
         Key::Group(h, a) => state(h, 29, vec![T(a)]),
@@ -496,7 +499,7 @@ proptest! {
                 | Key::Block(_, u, _) | Key::FormerDevice(_, u, _) | Key::Contact(_, u, _) | Key::Profile(_, u)
                 | Key::Topic(_, u, _) | Key::Item(_, u, ..) | Key::Group(_, u) | Key::Member(_, u, _)
                 | Key::GroupTicks(_, u, _) | Key::Membership(_, u, _) | Key::Media(_, u, _) | Key::Text(_, u, ..)
-                | Key::InviterShare(_, u, _) | Key::SentFile(_, u, ..) => u == a,
+                | Key::InviterShare(_, u, _) | Key::SentFile(_, u, ..) | Key::Lookups(_, u) => u == a,
                 _ => false,
             };
             prop_assert_eq!(of_user.iter().any(|range| range.contains(&bytes)), is_of_user);

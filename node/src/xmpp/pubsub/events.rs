@@ -1,4 +1,7 @@
 //! Events: the messages that tell a client what others have published (XEP-0163, section 4).
+//!
+//! The user does not pay for these reads. They concern only contacts, and those could otherwise
+//! spend the user's budget by publishing.
 
 use roost_proto::peer::{Published, PublishedItem, ReadPublished};
 use roost_proto::v1::News;
@@ -29,7 +32,7 @@ pub(in crate::xmpp) async fn newest(
         ..profile::request()
     };
     let read = match accounts(xmpp) {
-        Ok(accounts) => accounts.published(by, of, wanted).await,
+        Ok(accounts) => accounts.published(&by.without_device(), of, wanted).await,
         Err(_) => return Vec::new(),
     };
     let Published {
@@ -78,6 +81,7 @@ pub(in crate::xmpp) async fn news(
     let Ok(accounts) = accounts(xmpp) else {
         return Vec::new();
     };
+    let by = &by.without_device();
     let found = items(accounts, by, of, &news.topic, vec![news.item], 0).await;
     let found = found.unwrap_or_default();
     if found.is_empty() {

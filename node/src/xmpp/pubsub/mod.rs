@@ -108,13 +108,6 @@ pub(super) async fn answer(
 ) -> Result<Option<Element>, Failure> {
     let accounts = accounts(xmpp)?;
     match asked {
-        TopicQuestion::Items { .. }
-        | TopicQuestion::Topics(_)
-        | TopicQuestion::Options(_)
-        | TopicQuestion::Private(_) => {}
-        _ => accounts.count_change(by).await.map_err(failure)?,
-    }
-    match asked {
         TopicQuestion::Publish {
             topic,
             item,
@@ -169,7 +162,7 @@ pub(super) async fn answer(
             ids,
             items_max,
         } => {
-            let of = of_publisher(xmpp, by, &of).await?;
+            let of = user(xmpp, &of)?;
             let items = if of == by.user && topic == ns::BOOKMARKS {
                 bookmarks(xmpp, by, &ids).await?
             } else {
@@ -182,20 +175,10 @@ pub(super) async fn answer(
             Ok(Some(Element::new(ns::PUBSUB, "pubsub").holding(items)))
         }
         TopicQuestion::Topics(address) => {
-            let of = of_publisher(xmpp, by, &address).await?;
+            let of = user(xmpp, &address)?;
             topics(accounts, by, &of, &address).await.map(Some)
         }
     }
-}
-
-/// The user with this address. A question about another user is counted.
-async fn of_publisher(xmpp: &Xmpp, by: &Identity, address: &str) -> Result<UserId, Failure> {
-    let user = user(xmpp, address)?;
-    if user != by.user {
-        let counted = accounts(xmpp)?.count_reading(by).await;
-        counted.map_err(failure)?;
-    }
-    Ok(user)
 }
 
 async fn topics(
@@ -383,7 +366,7 @@ async fn items(
 /// When a user was last seen, in milliseconds since the Unix epoch; 0 if the caller may not know it.
 pub(super) async fn seen_ms(xmpp: &Xmpp, by: &Identity, address: &str) -> Result<u64, Failure> {
     let accounts = accounts(xmpp)?;
-    let of = of_publisher(xmpp, by, address).await?;
+    let of = user(xmpp, address)?;
     Ok(profile::summary(accounts, by, &of).await?.seen_ms)
 }
 

@@ -192,6 +192,9 @@ impl Stream {
 
     /// Reads the newest items that the user and all contacts have published, because the client may have missed them.
     pub(super) fn read_all_newest(&mut self) {
+        if self.news.len() >= NEWS_MAX {
+            return;
+        }
         let (xmpp, by) = (Arc::clone(&self.xmpp), self.identity.clone());
         let interests = Arc::clone(&self.interests);
         let people = async move {
@@ -209,7 +212,7 @@ impl Stream {
 
     /// The same for these people.
     pub(super) fn read_newest(&mut self, people: Vec<String>) {
-        if !self.interests.is_empty() {
+        if !self.interests.is_empty() && self.news.len() < NEWS_MAX {
             let interests = Arc::clone(&self.interests);
             let newest = self.newest_of(stream::iter(people), interests);
             self.news.push(newest);

@@ -1,15 +1,17 @@
-//! How much each user may send, so that a flood by one user does not slow others.
+//! The message rates of users, so that a flood by one user does not slow others.
 //!
-//! The sessions of a user share one rate. A device of a user with several devices may use half of it, so that it leaves the
-//! others their share. A message over the rate gets the retryable `OVERLOADED` with the time to wait. Each such message is told
-//! another time, so that they come again one after the other, as the rate allows it.
+//! The sessions of a user share one rate. A device of a user with several devices may use half of
+//! it. A message over the rate gets the retryable `OVERLOADED` with the time to wait. Each such
+//! message gets another time, so that they return one after the other.
 //!
-//! The rate holds on all nodes together, although messages never wait for another node: a node counts for itself, and tells the leader of
-//! the user's shard after each second's worth what it has let through. The leader answers how long the user must wait, if that is too
-//! much with what other nodes have told.
+//! The entries that a user causes in groups have a second rate of the same size. Only a group's
+//! shard knows their number, so they are charged afterwards. Meanwhile the worst case is reserved.
 //!
-//! State exists for users with a session that has sent, and for others until their rate has recovered: otherwise a client could
-//! send more by connecting again.
+//! The rates hold on all nodes together, although messages never wait for another node. A node
+//! counts for itself, and reports each second's worth to the leader of the user's shard, which
+//! responds with the time that the user must wait.
+//!
+//! A user's state is kept until the rates have recovered, so reconnecting gains nothing.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -17,14 +19,19 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use roost_proto::peer::{Limited, Spend};
+use roost_proto::peer::Spend;
+use roost_proto::peer::spend::Mode;
+use roost_proto::storage::{FanOut, Outcome};
+use roost_proto::v1::{Code, Error};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::accounts::Identity;
-use crate::config;
-use crate::limits::Taken;
-use crate::router::Router;
+use crate::admission::{Budget, MessageCost};
+use crate::limits::{Gcra, prune};
+use crate::router::{Router, refusal};
+use crate::shard::group_ticks::MEMBERS_MAX;
 use crate::types::{CANARY, ShardId, UserId, user_hash};
+use crate::{config, metrics};
 
 /// A user may send at once what the rate allows in this time.
 const BURST: Duration = Duration::from_secs(10);
@@ -35,8 +42,18 @@ const WAIT_MIN: Duration = Duration::from_millis(100);
 /// Longest advised wait.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
+/// Number of entries for group members that cost as much as one message.
+const ENTRIES_PER_MESSAGE: u64 = 10;
+/// Upper limit of the bytes that an envelope has besides its body.
+const ENVELOPE_BYTES_MAX: u64 = 384;
+/// Bursts that the commands of one user may have reserved at a node. With several, a shard that
+/// does not respond delays no groups on other shards.
+const RESERVED_BURSTS_MAX: usize = 4;
+/// A command is delayed for a debt up to this size, and rejected for a larger one.
+const FAN_OUT_DELAY_MAX: Duration = Duration::from_secs(1);
+
 /// The rates of all users of this node.
-pub(super) struct SendRates {
+pub(crate) struct SendRates {
     messages_per_second: AtomicU64,
     bytes_per_second: AtomicU64,
     router: Arc<Router>,
@@ -48,6 +65,8 @@ struct UserRate {
     user: u64,
     shard: ShardId,
     sent: Mutex<Sent>,
+    /// Milliseconds of the fan-out rate that commands in flight may still reserve.
+    reservations: Semaphore,
 }
 
 /// What a user has sent, as the time in which the rate allows as much.
@@ -56,22 +75,20 @@ struct Sent {
     /// What groups have passed on. It delays only further messages to groups: somebody who shows a picture to a thousand people can go on
     /// writing to one.
     fan_out: Meter,
-    devices: BTreeMap<u32, Taken>,
+    devices: BTreeMap<u32, Gcra>,
     /// When the last refused message may come again.
     next_return: Instant,
-    /// As `SessionContext::suspect_until`, for all sessions of the user at this node.
-    suspect_until: Instant,
 }
 
 /// What was taken of one rate.
 struct Meter {
-    taken: Taken,
+    taken: Gcra,
     /// What the leader of the user's shard does not know yet.
     untold: Duration,
 }
 
 /// The rate of one device. It exists as long as the state of its user.
-pub(super) struct DeviceRate {
+pub(crate) struct DeviceRate {
     device: u32,
     user: Arc<UserRate>,
 }
@@ -87,7 +104,7 @@ impl SendRates {
     }
 
     /// Changes the rates, also for sessions that are open.
-    pub(super) fn set(&self, settings: &config::Session) {
+    pub(crate) fn set(&self, settings: &config::Session) {
         let messages = settings.messages_per_second.into();
         self.messages_per_second.store(messages, Relaxed);
         self.bytes_per_second
@@ -102,76 +119,130 @@ impl SendRates {
         )
     }
 
-    /// The rate of a device. `None`: it is not limited. The canary never is, because it sends to every shard.
-    pub(super) fn of(&self, identity: &Identity) -> Option<DeviceRate> {
-        if self.per_second() == (0, 0) || identity.user.as_str().starts_with(CANARY) {
+    /// Returns the rate of a device, or `None` if it is not limited.
+    pub(crate) fn of(&self, user: &UserId, device: u32) -> Option<DeviceRate> {
+        let user = self.of_user(user)?;
+        Some(DeviceRate { device, user })
+    }
+
+    /// The canary is never limited, because it sends to every shard.
+    fn of_user(&self, user: &UserId) -> Option<Arc<UserRate>> {
+        if self.per_second() == (0, 0) || user.as_str().starts_with(CANARY) {
             return None;
         }
         let mut users = self.users.lock();
-        // Before the table grows, users without state are removed. There is then room for as many again as remain.
-        if users.len() == users.capacity() {
-            users.retain(|_, user| Arc::strong_count(user) > 1 || !user.has_recovered());
-            let remaining = users.len();
-            users.reserve(remaining + 1);
-        }
-        let user = users.entry(identity.user.clone());
-        let user = user.or_insert_with(|| Arc::new(UserRate::new(identity)));
-        Some(DeviceRate {
-            device: identity.device,
-            user: Arc::clone(user),
-        })
+        prune(&mut users, |user| {
+            Arc::strong_count(user) > 1 || !user.has_recovered()
+        });
+        let new = || Arc::new(UserRate::new(user, self.router.shard_of(user)));
+        Some(Arc::clone(users.entry(user.clone()).or_insert_with(new)))
     }
 
-    /// Counts a message with a body of this size.
+    /// Charges a device for one frame.
     ///
     /// # Errors
-    /// The time to wait if the message is over the rate. It is not counted then.
-    pub(super) fn take(
+    /// `OVERLOADED` with the time to wait. Nothing is charged.
+    pub(crate) fn take(
         &self,
         rate: &DeviceRate,
-        body_bytes: usize,
+        message: MessageCost,
         has_other_devices: bool,
-    ) -> Result<(), Duration> {
-        let cost = self.cost(body_bytes);
-        let untold = rate.user.take(rate.device, cost, has_other_devices)?;
+    ) -> Result<(), Error> {
+        if message.fans_out
+            && let wait = rate.user.fan_out_wait()
+            && wait > FAN_OUT_DELAY_MAX
+        {
+            return Err(overloaded(wait.min(WAIT_MAX)));
+        }
+        let cost = self.cost(message.bytes);
+        let untold = rate.user.take(rate.device, cost, has_other_devices);
+        let untold = untold.map_err(overloaded)?;
         if !untold.is_zero() {
-            self.tell(&rate.user, untold, Limited::Messages);
+            self.tell(&rate.user, untold, Budget::Messages);
         }
         Ok(())
     }
 
-    /// Counts what the messages of a device have cost in groups, which only the groups' shards know.
-    pub(super) fn charge(&self, by: &Identity, cost: Duration) {
-        let rate = (!cost.is_zero()).then(|| self.of(by)).flatten();
-        if let Some(rate) = rate {
-            let untold = rate.user.sent.lock().fan_out.add(Instant::now(), cost);
+    /// Runs a command that may write to the members of a group, and charges `user` for what it has
+    /// caused. `worst` is its highest possible cost, or `None` if that exceeds a burst.
+    ///
+    /// # Errors
+    /// `OVERLOADED` while the user is in debt; the error of `command`.
+    pub(super) async fn fan_out(
+        &self,
+        user: &UserId,
+        worst: Option<Duration>,
+        command: impl Future<Output = Result<Outcome, Error>>,
+    ) -> Result<Outcome, Error> {
+        let Some(rate) = self.of_user(user) else {
+            return command.await;
+        };
+        let reserved_ms = worst.map_or(BURST, |worst| worst.min(BURST)).as_millis() as u32;
+        let _reserved = rate.reservations.acquire_many(reserved_ms).await;
+        let wait = rate.fan_out_wait();
+        if wait > FAN_OUT_DELAY_MAX {
+            return Err(overloaded(wait.min(WAIT_MAX)));
+        }
+        if !wait.is_zero() {
+            tokio::time::sleep(wait).await;
+        }
+        let outcome = command.await?;
+        self.charge_fan_out(user, outcome.fan_out);
+        Ok(outcome)
+    }
+
+    /// Charges `user` for entries that were written for the members of a group.
+    pub(crate) fn charge_fan_out(&self, user: &UserId, fan_out: Option<FanOut>) {
+        if let Some((fan_out, rate)) = fan_out.zip(self.of_user(user)) {
+            let cost = self.fan_out_cost(fan_out);
+            let untold = rate.sent.lock().fan_out.add(Instant::now(), cost);
             if !untold.is_zero() {
-                self.tell(&rate.user, untold, Limited::FanOut);
+                self.tell(&rate, untold, Budget::FanOut);
             }
         }
     }
 
+    /// Returns the cost of a message with this body in the largest group.
+    pub(super) fn fan_out_max(&self, body_bytes: usize) -> Duration {
+        let entries = MEMBERS_MAX as u64;
+        let bytes = entries * (body_bytes as u64 + ENVELOPE_BYTES_MAX);
+        self.fan_out_cost(FanOut { entries, bytes })
+    }
+
+    /// Returns how many of these messages to a group may go in one batch: at least one, and at most
+    /// a burst in the worst case.
+    pub(crate) fn group_batch_max(&self, body_bytes: impl Iterator<Item = usize>) -> usize {
+        let mut worst = Duration::ZERO;
+        let fitting = body_bytes.take_while(|&bytes| {
+            worst += self.fan_out_max(bytes);
+            worst <= BURST
+        });
+        fitting.count().max(1)
+    }
+
+    fn fan_out_cost(&self, FanOut { entries, bytes }: FanOut) -> Duration {
+        let (messages_rate, bytes_rate) = self.per_second();
+        refill_time(entries, ENTRIES_PER_MESSAGE * messages_rate)
+            .max(refill_time(bytes, bytes_rate))
+    }
+
     /// The time in which the rate allows one such message.
     fn cost(&self, body_bytes: usize) -> Duration {
-        let micros = |amount: u64, per_second: u64| match per_second {
-            0 => 0,
-            _ => (amount * 1_000_000).div_ceil(per_second),
-        };
         let (messages, bytes) = self.per_second();
-        Duration::from_micros(micros(1, messages).max(micros(body_bytes as u64, bytes)))
+        refill_time(1, messages).max(refill_time(body_bytes as u64, bytes))
     }
 
     /// Tells the leader of the user's shard what was sent through this node.
-    fn tell(&self, user: &Arc<UserRate>, sent: Duration, limited: Limited) {
+    fn tell(&self, user: &Arc<UserRate>, sent: Duration, budget: Budget) {
         let (router, user) = (Arc::clone(&self.router), Arc::clone(user));
         let stopping = router.context.shutdown.clone();
         let spend = Spend {
             who: user.user,
-            limited: limited.into(),
+            budget: budget as u32,
             cost_us: sent.as_micros() as u64,
             // What one node tells comes in lumps.
             burst_us: (BURST + TELL_AFTER).as_micros() as u64,
-            has_happened: true,
+            mode: Mode::Force.into(),
         };
         let telling = async move {
             // Without an answer, this node goes on to count for itself.
@@ -179,7 +250,7 @@ impl SendRates {
                 && !wait.is_zero()
             {
                 let mut sent = user.sent.lock();
-                let meter = if limited == Limited::FanOut {
+                let meter = if budget == Budget::FanOut {
                     &mut sent.fan_out
                 } else {
                     &mut sent.all
@@ -192,17 +263,17 @@ impl SendRates {
 }
 
 impl UserRate {
-    fn new(identity: &Identity) -> Self {
+    fn new(user: &UserId, shard: ShardId) -> Self {
         let now = Instant::now();
         Self {
-            user: user_hash(identity.user.as_str()),
-            shard: identity.shard,
+            user: user_hash(user.as_str()),
+            shard,
+            reservations: Semaphore::new(RESERVED_BURSTS_MAX * BURST.as_millis() as usize),
             sent: Mutex::new(Sent {
                 all: Meter::new(now),
                 fan_out: Meter::new(now),
                 devices: BTreeMap::new(),
                 next_return: now,
-                suspect_until: now,
             }),
         }
     }
@@ -216,7 +287,7 @@ impl UserRate {
     ) -> Result<Duration, Duration> {
         let (mut sent, now) = (self.sent.lock(), Instant::now());
         let sent = &mut *sent;
-        let of_device = sent.devices.entry(device).or_insert(Taken::nothing(now));
+        let of_device = sent.devices.entry(device).or_insert(Gcra(now));
         // A device may use half of its user's rate, so each message costs it twice as much.
         let (share, wait) = if has_other_devices {
             (2 * cost, of_device.wait(now, 2 * cost, BURST))
@@ -227,7 +298,7 @@ impl UserRate {
         if !wait.is_zero() {
             return Err(sent.advise(now, wait, cost));
         }
-        of_device.add(now, share);
+        of_device.charge(now, share);
         Ok(sent.all.add(now, cost))
     }
 
@@ -235,48 +306,40 @@ impl UserRate {
     fn has_recovered(&self) -> bool {
         let (sent, now) = (self.sent.lock(), Instant::now());
         let meters = [&sent.all, &sent.fan_out];
-        let are_back = meters.iter().all(|it| it.taken.outstanding(now).is_zero());
-        are_back && sent.suspect_until <= now
+        meters.iter().all(|it| it.taken.outstanding(now).is_zero())
+    }
+
+    /// Returns the time until the fan-out rate is out of debt.
+    fn fan_out_wait(&self) -> Duration {
+        let taken = self.sent.lock().fan_out.taken;
+        taken.wait(Instant::now(), Duration::ZERO, BURST)
     }
 }
 
-impl DeviceRate {
-    /// Whether the user may write to a group now.
-    ///
-    /// # Errors
-    /// The time to wait.
-    pub(super) fn check_fan_out(&self) -> Result<(), Duration> {
-        let meter = self.user.sent.lock().fan_out.taken;
-        let wait = meter.wait(Instant::now(), Duration::ZERO, BURST);
-        if wait.is_zero() {
-            Ok(())
-        } else {
-            Err(wait.clamp(WAIT_MIN, WAIT_MAX))
-        }
+fn refill_time(amount: u64, per_second: u64) -> Duration {
+    match per_second {
+        0 => Duration::ZERO,
+        _ => Duration::from_micros(amount.saturating_mul(1_000_000).div_ceil(per_second)),
     }
+}
 
-    /// Notes for all sessions of the user that it may not write to further phone numbers for this time.
-    pub(super) fn suspect(&self, wait: Duration) {
-        self.user.sent.lock().suspect_until = Instant::now() + wait;
-    }
-
-    pub(super) fn suspect_for(&self) -> Duration {
-        let until = self.user.sent.lock().suspect_until;
-        until.saturating_duration_since(Instant::now())
-    }
+fn overloaded(wait: Duration) -> Error {
+    metrics::LIMITED_SENDS.handle().increment(1);
+    let why = "this user sends more than the server allows";
+    refusal::retryable(Code::Overloaded, why, wait.as_millis() as u64)
 }
 
 impl Meter {
     fn new(now: Instant) -> Self {
         Self {
-            taken: Taken::nothing(now),
+            taken: Gcra(now),
             untold: Duration::ZERO,
         }
     }
 
     /// Counts a cost. Returns what the leader of the user's shard must be told, if it is enough.
     fn add(&mut self, now: Instant, cost: Duration) -> Duration {
-        self.taken.add(now, cost);
+        self.taken.charge(now, cost);
         self.untold += cost;
         if self.untold >= TELL_AFTER {
             std::mem::take(&mut self.untold)
@@ -298,8 +361,8 @@ impl Sent {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limits::Meters;
-    use crate::testing::{SHARD, Script, counted, router};
+    use crate::limits::KeyedRateLimiter;
+    use crate::testing::{Script, counted, router};
 
     fn rates_at(
         script: &Arc<Script>,
@@ -319,13 +382,14 @@ mod tests {
         rates_at(&alone, messages_per_second, bytes_per_second)
     }
 
-    fn identity(user: &str, device: u32) -> Identity {
-        Identity {
-            user: UserId::parse(user).expect("a name"),
-            device,
-            shard: SHARD,
-            has_password: false,
-        }
+    fn user(name: &str) -> UserId {
+        UserId::parse(name).expect("a name")
+    }
+
+    /// Charges one message. An error is the advised delay.
+    fn take(rates: &SendRates, rate: &DeviceRate, fans_out: bool) -> Result<(), Duration> {
+        let taken = rates.take(rate, MessageCost { bytes: 0, fans_out }, false);
+        taken.map_err(|error| Duration::from_millis(error.retry_after_ms))
     }
 
     /// How many messages pass before one is refused.
@@ -335,8 +399,12 @@ mod tests {
         body_bytes: usize,
         has_other_devices: bool,
     ) -> usize {
-        let rate = rates.of(&identity("alice", device)).expect("limited");
-        let take = |_: &usize| rates.take(&rate, body_bytes, has_other_devices).is_ok();
+        let rate = rates.of(&user("alice"), device).expect("limited");
+        let message = MessageCost {
+            bytes: body_bytes,
+            fans_out: false,
+        };
+        let take = |_: &usize| rates.take(&rate, message, has_other_devices).is_ok();
         (0..100_000).take_while(take).count()
     }
 
@@ -344,14 +412,34 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_cost_of_groups_delays_only_messages_to_groups() {
         let rates = rates(100, 0);
-        let alice = identity("alice", 1);
-        let rate = rates.of(&alice).expect("limited");
-        assert_eq!(rate.check_fan_out(), Ok(()));
-        rates.charge(&alice, BURST + Duration::from_secs(20));
-        assert_eq!(rate.check_fan_out(), Err(Duration::from_secs(20)));
-        assert_eq!(rates.take(&rate, 0, false), Ok(()));
+        let rate = rates.of(&user("alice"), 1).expect("limited");
+        assert_eq!(take(&rates, &rate, true), Ok(()));
+        rates.charge_fan_out(&user("alice"), Some(entries(30_000)));
+        assert_eq!(take(&rates, &rate, true), Err(Duration::from_secs(20)));
+        assert_eq!(take(&rates, &rate, false), Ok(()));
         tokio::time::advance(Duration::from_secs(20)).await;
-        assert_eq!(rate.check_fan_out(), Ok(()));
+        assert_eq!(take(&rates, &rate, true), Ok(()));
+    }
+
+    fn entries(entries: u64) -> FanOut {
+        FanOut { entries, bytes: 0 }
+    }
+
+    /// Goal: commands that start together cannot all pass before the first one is charged.
+    #[tokio::test(start_paused = true)]
+    async fn concurrent_commands_exceed_the_fan_out_rate_by_few_bursts() {
+        let (rates, alice) = (rates(100, 0), user("alice"));
+        let command = async || {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+            Ok(Outcome {
+                outcome: None,
+                fan_out: Some(entries(10_000)),
+            })
+        };
+        let all = (0..100).map(|_| rates.fan_out(&alice, None, command()));
+        let outcomes = futures::future::join_all(all).await;
+        let passed = outcomes.iter().filter(|outcome| outcome.is_ok()).count();
+        assert!(passed <= RESERVED_BURSTS_MAX + 1, "{passed}");
     }
 
     #[tokio::test(start_paused = true)]
@@ -360,8 +448,8 @@ mod tests {
         assert_eq!(send_all(&rates(100, 1_000), 1, 500, false), 20);
         assert_eq!(send_all(&rates(100, 0), 1, 1 << 20, false), 1_000);
         assert_eq!(send_all(&rates(0, 1_000), 1, 500, false), 20);
-        assert!(rates(0, 0).of(&identity("alice", 1)).is_none());
-        assert!(rates(1, 1).of(&identity("canary-0badcafe", 1)).is_none());
+        assert!(rates(0, 0).of(&user("alice"), 1).is_none());
+        assert!(rates(1, 1).of(&user("canary-0badcafe"), 1).is_none());
     }
 
     /// Goal: messages over the rate do not come again all at once. Method: each waits as it is told, and none is refused twice.
@@ -369,14 +457,14 @@ mod tests {
     async fn refused_messages_come_again_one_after_the_other() {
         let rates = rates(10, 0);
         assert_eq!(send_all(&rates, 1, 0, false), 100);
-        let rate = rates.of(&identity("alice", 1)).expect("limited");
-        let refused = |_| rates.take(&rate, 0, false).expect_err("over the rate");
+        let rate = rates.of(&user("alice"), 1).expect("limited");
+        let refused = |_| take(&rates, &rate, false).expect_err("over the rate");
         let waits: Vec<Duration> = (0..50).map(refused).collect();
         assert!(waits.is_sorted() && waits[49] >= Duration::from_secs(4));
         let start = Instant::now();
         for wait in waits {
             tokio::time::sleep_until(start + wait).await;
-            assert_eq!(rates.take(&rate, 0, false), Ok(()), "after {wait:?}");
+            assert_eq!(take(&rates, &rate, false), Ok(()), "after {wait:?}");
         }
     }
 
@@ -399,8 +487,8 @@ mod tests {
         assert_eq!(send_all(&rates, 1, 0, false), 10);
         let others = |turn: u32| {
             for number in 0..1_000 {
-                let rate = rates.of(&identity(&format!("bob-{turn}-{number}"), 1));
-                assert!(rates.take(&rate.expect("limited"), 0, false).is_ok());
+                let rate = rates.of(&user(&format!("bob-{turn}-{number}")), 1);
+                assert!(take(&rates, &rate.expect("limited"), false).is_ok());
             }
         };
         others(1);
@@ -420,8 +508,8 @@ mod tests {
     async fn a_rate_holds_on_all_nodes_together() {
         const NODES: usize = 3;
         const SECONDS: usize = 60;
-        let meters = Meters::default();
-        let leader = move |_, request: &_| counted(&meters, request);
+        let limiter = KeyedRateLimiter::default();
+        let leader = move |_, request: &_| counted(&limiter, request);
         let script = Arc::new(Script::new(leader));
         let nodes: Vec<_> = (0..NODES).map(|_| rates_at(&script, 10, 0)).collect();
         let mut sent = 0;
