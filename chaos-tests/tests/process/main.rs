@@ -3,6 +3,7 @@
 //! The binary under test comes from `ROOST_BIN`; without it every test fails. Tests that take minutes are in `tests/full`,
 //! tests that need root in `tests/root`.
 
+mod abuse;
 mod addresses;
 mod admin;
 mod attacks;

@@ -1,0 +1,155 @@
+//! Bounded amplification: what one user writes to the queues of others stays within a multiple of
+//! that user's rates, and within a fair share of each queue.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Result, ensure};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use roost_chaos_tests::lab::{Lab, Setup};
+use roost_client::Credentials;
+use roost_proto::accounts::CreateGroupRequest;
+use tokio::time::Instant;
+
+use super::requests::{Generator, RequestKind};
+use super::wire::Grpc;
+use super::{Barrier, hello, people, start};
+
+/// Requests of each kind in a flood.
+const REQUESTS: usize = 300;
+
+/// Groups that the attacker owns before a flood.
+const GROUPS: usize = 4;
+
+/// Creates groups of the attacker and the victims, and returns a generator that aims at them.
+async fn prepare(grpc: &Grpc, attacker: &Credentials, victims: &[String]) -> Result<Generator> {
+    let address = |number| format!("group.{}-{number}", &attacker.user[1..]);
+    let groups: Vec<String> = (0..GROUPS).map(address).collect();
+    for group in &groups {
+        let create = CreateGroupRequest {
+            group: group.clone(),
+            name: "victims".to_owned(),
+            members: victims.to_vec(),
+        };
+        grpc.expect(attacker, "CreateGroup", &create).await?;
+    }
+    let mut generator = Generator::new(victims.to_vec(), groups)?;
+    generator.to_groups = 0.8;
+    Ok(generator)
+}
+
+/// Sends requests of one kind as fast as possible. Returns the number of successful calls.
+async fn flood(
+    grpc: &Grpc,
+    attacker: &Credentials,
+    generator: &mut Generator,
+    kind: &RequestKind,
+) -> Result<u64> {
+    let requests: Vec<_> = (0..REQUESTS).map(|_| generator.request(kind)).collect();
+    if let RequestKind::Call(_) = kind {
+        let calls = stream::iter(&requests).map(|it| grpc.call(Some(attacker), kind.name(), it));
+        let responses: Vec<_> = calls.buffer_unordered(100).try_collect().await?;
+        return Ok(responses.iter().flatten().count() as u64);
+    }
+    // Sessions that end at once do not wait for their charges.
+    for (number, frames) in requests.chunks(REQUESTS / 10).enumerate() {
+        let mut session = grpc.session(hello(attacker, true)).await?;
+        frames.iter().for_each(|frame| session.send(frame));
+        if number % 2 == 0 {
+            session.finish().await?;
+        }
+    }
+    Ok(0)
+}
+
+/// Returns the entries and the bytes in the queues of these users.
+async fn queued(lab: &Lab, users: &[String]) -> Result<(u64, u64)> {
+    let users: BTreeSet<_> = users.iter().collect();
+    let mut sum = (0, 0);
+    let add = |account: roost_proto::admin::Account| {
+        if users.contains(&account.user) {
+            sum = (sum.0 + account.queued_entries, sum.1 + account.queued_bytes);
+        }
+    };
+    lab.admin()?.list_accounts(add).await?;
+    Ok(sum)
+}
+
+#[tokio::test]
+async fn no_request_writes_more_than_a_multiple_of_the_rates() -> Result<()> {
+    const VICTIMS: u64 = 30;
+    const MESSAGES_PER_SECOND: u64 = 10;
+    const BYTES_PER_SECOND: u64 = 20_000;
+    // The largest entry that the generator causes, and the commands that may be in flight.
+    const ENTRY_BYTES: u64 = 2_400;
+    const IN_FLIGHT: u64 = 4;
+    let rates = format!(
+        "[session]\nmessages_per_second = {MESSAGES_PER_SECOND}\nbytes_per_second = {BYTES_PER_SECOND}"
+    );
+    let (lab, _phones) = start(Setup::nodes(1).shards(1).toml(rates)).await?;
+    // Returns what one kind of request writes, in percent of the allowed entries or bytes.
+    let measure = async |(number, kind): (usize, RequestKind)| {
+        let first = number * (VICTIMS as usize + 1);
+        let mut victims = people(&lab, first..first + VICTIMS as usize + 1).await?;
+        let attacker = victims.remove(0);
+        let victims: Vec<_> = victims.into_iter().map(|it| it.user).collect();
+        let (grpc, mut barrier) = (Grpc::connect(&lab).await?, Barrier::new(&lab).await?);
+        let began = Instant::now();
+        let mut generator = prepare(&grpc, &attacker, &victims).await?;
+        let changes = flood(&grpc, &attacker, &mut generator, &kind).await?;
+        barrier.wait().await?;
+        // The multiples of `docs/SECURITY.md`. A burst is 10 s, and the debt may be 1 s.
+        let seconds = 10 + 1 + began.elapsed().as_secs() + 1;
+        let entries_max = 11 * MESSAGES_PER_SECOND * seconds + changes + IN_FLIGHT * 2 * VICTIMS;
+        let bytes_max = 2 * BYTES_PER_SECOND * seconds + IN_FLIGHT * VICTIMS * ENTRY_BYTES;
+        let (entries, bytes) = queued(&lab, &victims).await?;
+        let percent = (100 * entries / entries_max).max(100 * bytes / bytes_max);
+        anyhow::Ok((percent, kind.name().to_owned()))
+    };
+    let kinds = stream::iter(RequestKind::all()).enumerate().map(measure);
+    let mut percents: Vec<_> = kinds.buffer_unordered(4).try_collect().await?;
+    percents.sort_by(|a, b| b.cmp(a));
+    println!("percent of the limit: {:?}", &percents[..5]);
+    ensure!(percents[0].0 <= 100, "a flood exceeds the limit");
+    ensure!(percents[0].0 >= 25, "no flood comes near the limit");
+    lab.forget().await
+}
+
+#[tokio::test]
+async fn no_request_takes_more_than_a_fair_share_of_a_queue() -> Result<()> {
+    const ENTRIES_MAX: u64 = 160;
+    // An eighth is not counted, and one user gets half of the rest.
+    const SHARE: u64 = ENTRIES_MAX / 8 + (ENTRIES_MAX - ENTRIES_MAX / 8) / 2;
+    let settings = format!(
+        "[queue]\nentries_max = {ENTRIES_MAX}\n[session]\nmessages_per_second = 0\nbytes_per_second = 0"
+    );
+    let (lab, _phones) = start(Setup::nodes(1).shards(1).toml(settings)).await?;
+    let kinds = RequestKind::all();
+    let send = kinds.iter().find(|kind| kind.name() == "send");
+    let attack = async |(number, kind)| {
+        let pair = people(&lab, 2 * number..2 * number + 2).await?;
+        let (attacker, victim) = (&pair[0], [pair[1].user.clone()]);
+        let grpc = Grpc::connect(&lab).await?;
+        let mut generator = prepare(&grpc, attacker, &victim).await?;
+        // Messages then take whatever the first flood has left of the attacker's share.
+        for kind in [kind].into_iter().chain(send).chain(send) {
+            flood(&grpc, attacker, &mut generator, kind).await?;
+        }
+        anyhow::Ok(victim)
+    };
+    let attacks = stream::iter(kinds.iter().enumerate()).map(attack);
+    let victims: Vec<_> = attacks.buffered(8).try_collect().await?;
+    Barrier::new(&lab).await?.wait().await?;
+    let mut excesses = Vec::new();
+    for (kind, victim) in kinds.iter().zip(victims) {
+        let (entries, _) = queued(&lab, &victim).await?;
+        ensure!(
+            entries > ENTRIES_MAX / 4,
+            "the flood is too weak: {entries}"
+        );
+        if entries > SHARE {
+            excesses.push(format!("{}: {entries} of {SHARE} entries", kind.name()));
+        }
+    }
+    ensure!(excesses.is_empty(), "{excesses:#?}");
+    lab.forget().await
+}

@@ -1,0 +1,222 @@
+//! Shared budgets are spent only by work that was done, and no single source can exhaust them.
+
+use std::cell::Cell;
+
+use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
+use futures::future::try_join_all;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use prost::Message as _;
+use roost_chaos_tests::lab::{Lab, Setup};
+use roost_chaos_tests::xmpp::XmppClient;
+use roost_proto::accounts::{ListDevicesRequest, RequestPinRequest};
+use roost_proto::v1::Ping;
+use roost_proto::v1::client_frame::Frame as In;
+use roost_proto::v1::server_frame::Frame as Out;
+
+use super::requests::{Generator, RequestKind};
+use super::wire::{Grpc, frame};
+use super::{hello, log_in_xmpp, people, phone, query, start};
+
+/// Settings that let a test choose its address, with the default SMS budget.
+pub(super) const BEHIND_PROXY: &str = r#"
+proxy = { trusted = ["127.0.0.0/8"], client = "x-forwarded-for" }
+sms = { per_day_max = 1000 }
+"#;
+
+/// Requests a PIN. Returns the request if it was granted.
+pub(super) async fn request_pin(
+    grpc: &Grpc,
+    number: usize,
+) -> Result<Result<RequestPinRequest, roost_proto::v1::Error>> {
+    let request = RequestPinRequest {
+        phone: phone(number),
+        secret: roost_client::Credentials::draw_key(),
+        country: String::new(),
+    };
+    let response = grpc.call(None, "RequestPin", &request).await?;
+    Ok(response.map(|_| request))
+}
+
+/// Method: a stranger repeats every call, with few numbers and each secret twice, so that most are
+/// rejected or change nothing. Then others use up the rest of the budget.
+#[tokio::test]
+async fn only_sms_that_are_sent_count() -> Result<()> {
+    const PER_DAY: usize = 50;
+    let setup = Setup::nodes(1).toml(format!("[sms]\nper_day_max = {PER_DAY}"));
+    let (lab, _phones) = start(setup).await?;
+    let grpc = Grpc::connect(&lab).await?;
+    let numbers = vec![phone(0), phone(1)];
+    let mut generator = Generator::new(numbers, vec!["group.none".to_owned()])?;
+    let mut granted = std::collections::BTreeSet::new();
+    for kind in RequestKind::all() {
+        let RequestKind::Call(_) = kind else { continue };
+        for _ in 0..PER_DAY {
+            let request = generator.request(&kind);
+            for _ in 0..2 {
+                if grpc.call(None, kind.name(), &request).await?.is_ok() {
+                    granted.insert(request.encode_to_vec());
+                }
+            }
+        }
+    }
+    let mut others = 0;
+    while others <= PER_DAY && request_pin(&grpc, 100 + others).await?.is_ok() {
+        others += 1;
+    }
+    let sent = granted.len();
+    ensure!(
+        sent > 0 && sent + others == PER_DAY,
+        "{sent} SMS, then {others} of {PER_DAY}"
+    );
+    lab.forget().await
+}
+
+#[tokio::test]
+async fn no_form_of_address_gets_more_than_its_share_of_the_sms() -> Result<()> {
+    const SHARE: usize = 30;
+    // Each makes a new address of one customer.
+    let sources: [fn(usize) -> String; 6] = [
+        |_| "192.0.2.1".to_owned(),
+        |_| "::ffff:192.0.2.2".to_owned(),
+        |n| format!("2001:db8:1:{n:x}::1"),
+        |n| format!("2002:c000:203:{n:x}::1"),
+        |n| format!("2001:0:{n:x}:{n:x}:0:{n:x}:3fff:fdfb"),
+        |_| "64:ff9b::c000:205".to_owned(),
+    ];
+    let (lab, _phones) = start(Setup::nodes(1).toml(BEHIND_PROXY)).await?;
+    let (proxy, mut numbers) = (Grpc::connect(&lab).await?, 0..);
+    for source in sources {
+        let mut granted = 0;
+        for (n, number) in (0..2 * SHARE).zip(&mut numbers) {
+            let client = proxy.forwarding(&source(n));
+            granted += usize::from(request_pin(&client, number).await?.is_ok());
+        }
+        ensure!(granted == SHARE, "{}: {granted} SMS", source(1));
+    }
+    lab.forget().await
+}
+
+/// Method: one user logs in on more connections than the port has room for, with and without a
+/// session. Then others connect.
+#[tokio::test]
+async fn one_user_cannot_occupy_a_port() -> Result<()> {
+    // The port has room for 1,024 connections besides the sessions.
+    const CONNECTIONS: usize = 1_200;
+    let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum;
+    let files = rustix::process::Rlimit {
+        current: files,
+        maximum: files,
+    };
+    rustix::process::setrlimit(rustix::process::Resource::Nofile, files)?;
+    let (lab, _phones) = start(Setup::nodes(1).toml("[session]\nsessions_max = 20")).await?;
+    let users = people(&lab, 0..4).await?;
+    let attacker = &users[0];
+    let occupy = async |_| {
+        let grpc = Grpc::connect(&lab).await?;
+        grpc.expect(attacker, "ListDevices", &ListDevicesRequest {})
+            .await?;
+        anyhow::Ok((grpc.session(hello(attacker, false)).await, grpc))
+    };
+    let held = stream::iter(0..CONNECTIONS).map(occupy);
+    let mut held: Vec<_> = held.buffer_unordered(50).collect().await;
+    ensure!(held.iter().flatten().count() > 1_024, "too few connections");
+    for other in &users[1..] {
+        let grpc = Grpc::connect(&lab).await?;
+        held.push(Ok((Ok(grpc.session(hello(other, true)).await?), grpc)));
+    }
+    lab.forget().await
+}
+
+/// Returns the paths of the links for uploading and downloading a new file (XEP-0363).
+async fn links(owner: &mut XmppClient, bytes: usize) -> Result<(String, String)> {
+    let request = format!(
+        "<iq type='get' id='slot' to='localhost'>\
+         <request xmlns='urn:xmpp:http:upload:0' filename='a' size='{bytes}'/></iq>"
+    );
+    let slot = query(owner, "slot", &request).await?;
+    let paths = slot.split("/files/").skip(1);
+    let mut paths = paths.filter_map(|rest| Some(format!("/files/{}", rest.split_once('\'')?.0)));
+    paths.next().zip(paths.next()).context(slot.clone())
+}
+
+async fn upload(lab: &Lab, path: &str, bytes: usize) -> Result<()> {
+    let grpc = Grpc::connect(lab).await?;
+    let response = grpc.http("PUT", path, vec![0; bytes].into()).await?;
+    ensure!(response.status().is_success(), "{response:?}");
+    Ok(())
+}
+
+/// Method: one address starts downloads of several users' files, and reads none.
+#[tokio::test]
+async fn one_network_gets_few_transfers_however_many_links_it_has() -> Result<()> {
+    const SHARE: usize = 64;
+    const FILE_BYTES: usize = 2 << 20;
+    let (lab, _phones) = start(Setup::nodes(1).toml(BEHIND_PROXY)).await?;
+    let mut started = Vec::new();
+    for owner in people(&lab, 0..3).await? {
+        let (put, get) = links(&mut log_in_xmpp(&lab, &owner).await?, FILE_BYTES).await?;
+        upload(&lab, &put, FILE_BYTES).await?;
+        let stream = super::wire::connect(&lab, lab.cluster.node(1).client_address()).await?;
+        let attacker = Grpc::over(stream, 1).await?.forwarding("192.0.2.1");
+        for _ in 0..SHARE / 2 {
+            started.push(attacker.http("GET", &get, Bytes::new()).await?);
+        }
+    }
+    started.retain(|response| response.status().is_success());
+    ensure!(started.len() == SHARE, "{} downloads", started.len());
+    lab.forget().await
+}
+
+/// Method: if the rate were shared between transfers, the largest upload would end last.
+#[tokio::test]
+async fn the_upload_rate_is_shared_between_users() -> Result<()> {
+    const UPLOADS: usize = 16;
+    const FILE_BYTES: usize = 512 << 10;
+    let setup = Setup::nodes(1).toml("[media]\nupload_bytes_per_second = 2000000");
+    let (lab, _phones) = start(setup).await?;
+    let users = people(&lab, 0..2).await?;
+    let mut attacker = log_in_xmpp(&lab, &users[0]).await?;
+    let mut paths = Vec::new();
+    for _ in 0..UPLOADS {
+        paths.push((links(&mut attacker, FILE_BYTES).await?.0, FILE_BYTES));
+    }
+    let mut victim = log_in_xmpp(&lab, &users[1]).await?;
+    paths.push((links(&mut victim, 2 * FILE_BYTES).await?.0, 2 * FILE_BYTES));
+    let completed = Cell::new(0);
+    let uploads = paths.iter().map(async |(path, bytes)| {
+        upload(&lab, path, *bytes).await?;
+        anyhow::Ok(completed.replace(completed.get() + 1))
+    });
+    let ranks = try_join_all(uploads).await?;
+    ensure!(ranks[UPLOADS] < UPLOADS / 4, "{ranks:?}");
+    lab.forget().await
+}
+
+/// Method: two nodes have nothing to do, and at the third a service opens 1,000 sessions.
+#[tokio::test]
+async fn the_sessions_of_one_user_make_a_node_send_nobody_away() -> Result<()> {
+    /// Balancing starts after 5 s, and looks at the last 4 s.
+    const BALANCING_MS: u64 = 12_000;
+    let lab = Lab::start(Setup::nodes(3)).await?;
+    let (grpc, bot) = (
+        Grpc::connect(&lab).await?,
+        lab.add_device("bot", "program").await?,
+    );
+    let mut bystanders = Vec::new();
+    for person in people(&lab, 0..20).await? {
+        bystanders.push(grpc.session(hello(&person, false)).await?);
+    }
+    let sessions = stream::iter(0..1_000).map(async |_| {
+        let grpc = Grpc::connect(&lab).await?;
+        grpc.session(hello(&bot, false)).await
+    });
+    let _sessions: Vec<_> = sessions.buffered(10).try_collect().await?;
+    tokio::time::sleep(std::time::Duration::from_millis(BALANCING_MS)).await;
+    for session in &mut bystanders {
+        session.send(&frame(In::Ping(Ping::default())));
+        let frame = session.expect().await?;
+        ensure!(matches!(frame, Out::Pong(_)), "{frame:?}");
+    }
+    lab.forget().await
+}

@@ -1,0 +1,531 @@
+//! Bounded memory per connection, as the kernel counts it for a node with TLS.
+//!
+//! Each case starts its own node, because memory that one case has freed would hide the next one.
+
+use std::any::Any;
+use std::fs;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use futures::future::try_join_all;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use prost::Message as _;
+use roost_chaos_tests::lab::{Lab, Setup};
+use roost_chaos_tests::xmpp::HEADER;
+use roost_client::Credentials;
+use roost_proto::accounts::{GetProfilesRequest, ListDevicesRequest, Profile};
+use roost_proto::v1::client_frame::Frame as In;
+use roost_proto::v1::{self, Ping};
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use super::requests::PROTOCOL;
+use super::wire::{self, Duplex, Grpc, exchange, frame, framed, websocket_frame};
+use super::{accounts, hello, people, send_texts, start};
+use crate::strangers::PREFACE;
+
+/// The limits of `docs/SECURITY.md` for a hostile connection with at most one session, in KiB.
+const STRANGER_KIB_MAX: u64 = 2 << 10;
+const USER_KIB_MAX: u64 = 12 << 10;
+
+/// The same while a user has the maximum number of large responses in progress.
+const LARGE_READS_KIB_MAX: u64 = 32 << 10;
+
+const LARGE_READS: &str = "unread lists of pictures";
+
+/// The average over all devices of a user that do not read their messages.
+const FURTHER_DEVICE_KIB_MAX: u64 = 2 << 10;
+
+/// Hostile connections per case, and the bytes that each tries to send.
+const CONNECTIONS: usize = 6;
+const FLOOD_BYTES: usize = 24 << 20;
+
+/// A write that takes this long counts as blocked by the node.
+const BLOCKED_AFTER: Duration = Duration::from_millis(500);
+
+/// Streams that a hostile connection tries to open.
+const STREAMS: usize = 3_000;
+
+/// Users with the largest possible picture, enough for the largest response.
+const PICTURES: usize = 32;
+
+/// Whatever keeps a connection open.
+type Held = Box<dyn Any>;
+
+/// A way to have a session.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Transport {
+    Grpc,
+    WebSocket,
+    Xmpp,
+    XmppWebSocket,
+}
+
+const TRANSPORTS: [Transport; 4] = [
+    Transport::Grpc,
+    Transport::WebSocket,
+    Transport::Xmpp,
+    Transport::XmppWebSocket,
+];
+
+/// A user with the credentials for one transport.
+struct User {
+    device: Credentials,
+    password: String,
+}
+
+async fn add_device(
+    lab: &Lab,
+    transport: Transport,
+    phone: &Credentials,
+    n: usize,
+) -> Result<User> {
+    let (name, mut password) = (format!("device-{n}"), String::new());
+    let device = match transport {
+        Transport::Grpc | Transport::WebSocket => lab.add_device(&phone.user, &name).await?,
+        Transport::Xmpp | Transport::XmppWebSocket => {
+            let account = accounts(lab)?.login(phone)?;
+            password = account.add_password_device(&name).await?.password;
+            phone.clone()
+        }
+    };
+    Ok(User { device, password })
+}
+
+async fn users(lab: &Lab, transport: Transport, count: usize) -> Result<Vec<User>> {
+    let phones = people(lab, 0..count).await?;
+    let users = stream::iter(&phones).map(|phone| add_device(lab, transport, phone, 0));
+    users.buffered(32).try_collect().await
+}
+
+impl Transport {
+    /// Wraps a message for a transport other than gRPC.
+    fn wrap(self, message: &[u8]) -> Vec<u8> {
+        match self {
+            Self::WebSocket => websocket_frame(wire::BINARY, message),
+            Self::XmppWebSocket => websocket_frame(wire::TEXT, message),
+            Self::Xmpp | Self::Grpc => message.to_vec(),
+        }
+    }
+
+    /// Opens a connection other than gRPC, with a session if there is a user.
+    async fn open(self, lab: &Lab, user: Option<&User>) -> Result<Box<dyn Duplex>> {
+        let (mut stream, header) = match self {
+            Self::Grpc => bail!("gRPC has its own client"),
+            Self::WebSocket => (wire::websocket(lab, "/session").await?, ""),
+            Self::Xmpp => (
+                wire::connect(lab, lab.cluster.node(1).xmpps_address()).await?,
+                HEADER,
+            ),
+            Self::XmppWebSocket => (
+                wire::websocket(lab, "/xmpp-websocket").await?,
+                "<open xmlns='urn:ietf:params:xml:ns:xmpp-framing' to='localhost' version='1.0'/>",
+            ),
+        };
+        let mut steps: Vec<(Vec<u8>, &str)> = Vec::new();
+        if self != Self::WebSocket {
+            steps.push((header.into(), "</mechanisms>"));
+        }
+        match (self, user) {
+            (_, None) => {}
+            (Self::WebSocket, Some(user)) => {
+                let hello = frame(In::Hello(hello(&user.device, true)));
+                steps.push((hello.encode_to_vec(), lab.cluster.node(1).name()));
+            }
+            (_, Some(User { device, password })) => {
+                let login = STANDARD.encode(format!("\0{}\0{password}", device.user));
+                let login = format!(
+                    "<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' mechanism='PLAIN'>{login}</auth>"
+                );
+                let bind = "<iq xmlns='jabber:client' type='set' id='b'>\
+                            <bind xmlns='urn:ietf:params:xml:ns:xmpp-bind'/></iq>";
+                steps.push((login.into(), "<success"));
+                steps.push((header.into(), "xmpp-bind"));
+                steps.push((bind.into(), "</jid>"));
+            }
+        }
+        for (request, expected) in steps {
+            exchange(&mut stream, &self.wrap(&request), expected.as_bytes()).await?;
+        }
+        Ok(stream)
+    }
+
+    /// Opens a session that receives its queue, and then stops reading.
+    async fn session(self, lab: &Lab, user: &User) -> Result<Held> {
+        if self == Self::Grpc {
+            let stream = wire::connect(lab, lab.cluster.node(1).client_address()).await?;
+            let grpc = Grpc::over(stream, 1 << 10).await?;
+            return Ok(Box::new(grpc.session(hello(&user.device, true)).await?));
+        }
+        let mut stream = self.open(lab, Some(user)).await?;
+        if self != Self::WebSocket {
+            let presence = self.wrap(b"<presence xmlns='jabber:client'/>");
+            exchange(&mut stream, &presence, b"<").await?;
+        }
+        Ok(Box::new(stream))
+    }
+
+    /// Returns the floods of a client that never reads: a name, a prefix, and what is repeated.
+    fn floods(self) -> Vec<(&'static str, Vec<u8>, Vec<u8>)> {
+        let repeat = |name, message: &[u8]| (name, Vec::new(), self.wrap(message));
+        let mut floods = Vec::new();
+        if matches!(self, Self::WebSocket | Self::XmppWebSocket) {
+            let huge = [
+                &[wire::BINARY, 0xff][..],
+                &(1_u64 << 30).to_be_bytes(),
+                &[0; 4],
+            ]
+            .concat();
+            let fragment = |opcode| websocket_frame(opcode, &[b' '; 1_000]);
+            floods.extend([
+                ("pings", Vec::new(), websocket_frame(wire::PING, &[0; 125])),
+                ("a huge message", huge, vec![0]),
+                (
+                    "an endless message",
+                    fragment(wire::TEXT & 0x7f),
+                    fragment(0),
+                ),
+            ]);
+        }
+        if matches!(self, Self::Grpc | Self::WebSocket) {
+            let invalid = v1::Send {
+                id: "x".repeat(128),
+                to: "X".repeat(128),
+                ..v1::Send::default()
+            };
+            floods.extend([
+                repeat(
+                    "requests",
+                    &frame(In::Ping(Ping::default())).encode_to_vec(),
+                ),
+                repeat(
+                    "invalid requests",
+                    &frame(In::Send(invalid)).encode_to_vec(),
+                ),
+            ]);
+            return floods;
+        }
+        let iq = |id: &str, content: &str| {
+            format!("<iq xmlns='jabber:client' type='get' id='{id}'>{content}</iq>")
+        };
+        let ping = iq(&"x".repeat(4_000), "<ping xmlns='urn:xmpp:ping'/>");
+        let roster = iq("r", "<query xmlns='jabber:iq:roster'/>");
+        let wide = |kind: &str| {
+            let (to, children) = ("+4915299999999@localhost", "<a/>".repeat(15_000));
+            format!("<presence xmlns='jabber:client' type='{kind}' to='{to}'>{children}</presence>")
+        };
+        floods.extend([
+            repeat("requests", ping.as_bytes()),
+            repeat("queries to the cluster", roster.as_bytes()),
+            repeat("stanzas with many elements", wide("subscribe").as_bytes()),
+        ]);
+        if self == Self::Xmpp {
+            floods.push(("an endless stanza", b"<message>".into(), b"<a/>".into()));
+        }
+        floods
+    }
+}
+
+/// Writes `prefix` and then `repeated`, until the node stops reading or closes the connection.
+async fn flood(mut stream: Box<dyn Duplex>, prefix: &[u8], repeated: &[u8]) -> Held {
+    let chunk = repeated.repeat((64_usize << 10).div_ceil(repeated.len()));
+    let chunks = std::iter::repeat_n(&chunk[..], FLOOD_BYTES / chunk.len());
+    for bytes in [prefix].into_iter().chain(chunks) {
+        let written = timeout(BLOCKED_AFTER, stream.write_all(bytes)).await;
+        if !matches!(written, Ok(Ok(()))) {
+            break;
+        }
+    }
+    Box::new(stream)
+}
+
+/// Measures the growth of a node's peak memory.
+struct Probe {
+    lab: Lab,
+    before_kib: u64,
+}
+
+impl Probe {
+    async fn start() -> Result<Self> {
+        let (lab, _) = start(Setup::nodes(1).shards(1).tls()).await?;
+        Ok(Self { lab, before_kib: 0 })
+    }
+
+    fn reset(&mut self) -> Result<()> {
+        let pid = self.lab.cluster.node(1).pid().context("no process")?;
+        // Sets the peak to the current size (proc_pid_clear_refs(5)).
+        fs::write(format!("/proc/{pid}/clear_refs"), "5")?;
+        self.before_kib = self.lab.memory_kib(1)?;
+        Ok(())
+    }
+
+    /// Stops the node. Returns a complaint if its connections took more than `kib_max` each.
+    async fn check(self, case: &str, held: Vec<Held>, kib_max: u64) -> Result<Option<String>> {
+        // The node may still be reading from the kernel's buffers.
+        let mut peak_kib = 0;
+        for _ in 0..100 {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            let before = std::mem::replace(&mut peak_kib, self.lab.highest_memory_kib(1)?);
+            if before == peak_kib {
+                break;
+            }
+        }
+        let each_kib = peak_kib.saturating_sub(self.before_kib) / held.len() as u64;
+        println!("{case}: {each_kib} KiB per connection");
+        self.lab.forget().await?;
+        Ok((each_kib > kib_max).then(|| format!("{case}: {each_kib} of {kib_max} KiB")))
+    }
+}
+
+/// Returns the memory per session that the default of `session.sessions_max` assumes.
+fn assumed_session_kib() -> Result<u64> {
+    let reference = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/REFERENCE.md");
+    let reference = fs::read_to_string(reference)?;
+    let mut lines = reference.lines();
+    let setting = lines.find(|line| line.starts_with("| `session.sessions_max`"));
+    let number = setting.and_then(|line| line.split_once(" KiB each")?.0.rsplit(' ').next());
+    Ok(number.context("the reference names no size")?.parse()?)
+}
+
+#[tokio::test]
+async fn an_idle_session_takes_no_more_than_the_limit_of_sessions_assumes() -> Result<()> {
+    const WARM_UP: usize = 50;
+    const SESSIONS: usize = 400;
+    let mut excesses = Vec::new();
+    for transport in TRANSPORTS {
+        let mut probe = Probe::start().await?;
+        let users = users(&probe.lab, transport, WARM_UP + SESSIONS).await?;
+        let connect = async |lab: &Lab, users: &[User]| -> Result<Vec<Held>> {
+            let sessions = stream::iter(users).map(|user| transport.session(lab, user));
+            sessions.buffered(10).try_collect().await
+        };
+        let _warm = connect(&probe.lab, &users[..WARM_UP]).await?;
+        probe.reset()?;
+        let held = connect(&probe.lab, &users[WARM_UP..]).await?;
+        let case = format!("{transport:?}");
+        excesses.extend(probe.check(&case, held, assumed_session_kib()?).await?);
+    }
+    ensure!(excesses.is_empty(), "{excesses:#?}");
+    Ok(())
+}
+
+/// Method: the queues hold more than a window of the text that XML escapes most. Then several
+/// users connect one device each, or one user all of theirs.
+#[tokio::test]
+async fn unread_messages_take_bounded_memory_on_every_transport() -> Result<()> {
+    let mut excesses = Vec::new();
+    for transport in TRANSPORTS {
+        for (accounts, devices, kib_max) in [(2, 1, USER_KIB_MAX), (1, 30, FURTHER_DEVICE_KIB_MAX)]
+        {
+            let mut probe = Probe::start().await?;
+            let (lab, mut users) = (&probe.lab, Vec::new());
+            for pair in people(lab, 0..2 * accounts).await?.chunks(2) {
+                for number in 0..devices {
+                    users.push(add_device(lab, transport, &pair[0], number).await?);
+                }
+                send_texts(lab, &pair[1], &pair[0].user, 80, &[b'"'; 65_000]).await?;
+            }
+            probe.reset()?;
+            let sessions = users.iter().map(|user| transport.session(&probe.lab, user));
+            let held = try_join_all(sessions).await?;
+            let case = format!("{transport:?}, {devices} devices");
+            excesses.extend(probe.check(&case, held, kib_max).await?);
+        }
+    }
+    ensure!(excesses.is_empty(), "{excesses:#?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn floods_and_endless_requests_take_bounded_memory_on_every_transport() -> Result<()> {
+    let mut excesses = Vec::new();
+    for transport in &TRANSPORTS[1..] {
+        for (name, prefix, repeated) in transport.floods() {
+            for (logs_in, kib_max) in [(false, STRANGER_KIB_MAX), (true, USER_KIB_MAX)] {
+                let mut probe = Probe::start().await?;
+                let users = users(&probe.lab, *transport, CONNECTIONS).await?;
+                probe.reset()?;
+                let floods = users.iter().map(async |user| {
+                    let stream = transport.open(&probe.lab, logs_in.then_some(user)).await?;
+                    anyhow::Ok(flood(stream, &prefix, &repeated).await)
+                });
+                let held = try_join_all(floods).await?;
+                let case = format!("{transport:?}, {name}, login {logs_in}");
+                excesses.extend(probe.check(&case, held, kib_max).await?);
+            }
+        }
+    }
+    ensure!(excesses.is_empty(), "{excesses:#?}");
+    Ok(())
+}
+
+/// What a hostile gRPC client does on each stream of one connection.
+#[derive(Clone, Debug)]
+enum Streams {
+    /// Calls these methods in turn with a request that lacks its last byte.
+    Incomplete(Vec<String>),
+    /// Calls these methods in turn with this request, and does not read the responses.
+    Unread(Vec<String>, Vec<u8>),
+    /// Sends this frame again and again in one session.
+    Session(Vec<u8>),
+}
+
+impl Streams {
+    fn all(user: &str) -> Vec<(String, Self)> {
+        let path = |it: prost_reflect::MethodDescriptor| {
+            format!("/{}/{}", it.parent_service().full_name(), it.name())
+        };
+        let services: Vec<_> = PROTOCOL.services().collect();
+        let methods = services.iter().flat_map(|service| service.methods());
+        let (streaming, unary): (Vec<_>, Vec<_>) = methods.partition(|it| it.is_server_streaming());
+        let unary: Vec<_> = unary.into_iter().map(path).collect();
+        let standard = [
+            "/grpc.health.v1.Health/Watch",
+            "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
+        ];
+        let streaming = streaming
+            .into_iter()
+            .map(path)
+            .chain(standard.map(str::to_owned));
+        let mut groups = vec![("unary calls".to_owned(), unary)];
+        groups.extend(streaming.map(|path| (path.clone(), vec![path])));
+        let mut all = Vec::new();
+        for (name, paths) in groups {
+            all.push((
+                format!("incomplete {name}"),
+                Self::Incomplete(paths.clone()),
+            ));
+            all.push((format!("unread {name}"), Self::Unread(paths, Vec::new())));
+        }
+        let profile = vec!["/roost.accounts.v1.Accounts/GetProfile".to_owned()];
+        let own = Self::Unread(profile, user.to_owned().encode_to_vec());
+        all.push(("unread pictures".to_owned(), own));
+        let profiles = vec!["/roost.accounts.v1.Accounts/GetProfiles".to_owned()];
+        let users = (0..PICTURES).map(super::phone).collect();
+        let many = Self::Unread(profiles, GetProfilesRequest { users }.encode_to_vec());
+        all.push((LARGE_READS.to_owned(), many));
+        let floods = Transport::Grpc.floods().into_iter();
+        all.extend(floods.map(|(name, _, frame)| (name.to_owned(), Self::Session(frame))));
+        all
+    }
+
+    async fn run(&self, lab: &Lab, device: Option<&Credentials>) -> Result<Held> {
+        let stream = wire::connect(lab, lab.cluster.node(1).client_address()).await?;
+        // A window of one byte makes the node produce each response, and keeps it from sending it.
+        let grpc = Grpc::over(stream, 1).await?;
+        if let Some(device) = device {
+            grpc.expect(device, "ListDevices", &ListDevicesRequest {})
+                .await?;
+        }
+        let (paths, body, is_complete) = match self {
+            Self::Incomplete(paths) => (paths, framed(&[0; 8_000]).slice(..8_000), false),
+            Self::Unread(paths, request) => (paths, framed(request), true),
+            Self::Session(repeated) => {
+                let hello = device.map(|it| In::Hello(hello(it, true)));
+                let mut session = grpc
+                    .start_session(&v1::ClientFrame { frame: hello })
+                    .await?;
+                let frames = framed(repeated).repeat(10_000);
+                drop(session.outgoing.send_data(frames.into(), false));
+                tokio::time::sleep(BLOCKED_AFTER).await;
+                return Ok(Box::new(session));
+            }
+        };
+        let mut streams = Vec::new();
+        for path in paths.iter().cycle().take(STREAMS) {
+            // The node may close the connection, or allow no further stream.
+            let opened = timeout(BLOCKED_AFTER, grpc.open(device, path)).await;
+            let Ok(Ok((mut response, mut request))) = opened else {
+                break;
+            };
+            drop(request.send_data(body.clone(), is_complete));
+            // Waiting for some responses keeps the node busy with requests that it accepts.
+            let waits = is_complete && streams.len() % 50 == 0;
+            let head = match waits {
+                true => timeout(BLOCKED_AFTER, &mut response).await.ok(),
+                false => None,
+            };
+            streams.push((head, response, request));
+        }
+        Ok(Box::new(streams))
+    }
+}
+
+#[tokio::test]
+async fn open_and_unread_calls_take_bounded_memory_for_every_method() -> Result<()> {
+    let mut excesses = Vec::new();
+    for (name, streams) in Streams::all(&super::phone(0)) {
+        let user_kib_max = match name.as_str() {
+            LARGE_READS => LARGE_READS_KIB_MAX,
+            _ => USER_KIB_MAX,
+        };
+        for (logs_in, kib_max) in [(false, STRANGER_KIB_MAX), (true, user_kib_max)] {
+            let mut probe = Probe::start().await?;
+            let devices = people(&probe.lab, 0..PICTURES).await?;
+            let profile = Profile {
+                picture: vec![7; 64 << 10].into(),
+                ..Profile::default()
+            };
+            let grpc = Grpc::connect(&probe.lab).await?;
+            for device in &devices {
+                grpc.expect(device, "SetProfile", &profile).await?;
+            }
+            probe.reset()?;
+            let runs = devices.iter().take(CONNECTIONS);
+            let runs = runs.map(|device| streams.run(&probe.lab, logs_in.then_some(device)));
+            let held = try_join_all(runs).await?;
+            let case = format!("{name}, login {logs_in}");
+            excesses.extend(probe.check(&case, held, kib_max).await?);
+        }
+    }
+    ensure!(excesses.is_empty(), "{excesses:#?}");
+    Ok(())
+}
+
+/// Method: every protocol's beginning is sent to every port of the node's settings, with and
+/// without TLS, followed by endless bytes.
+#[tokio::test]
+async fn an_endless_greeting_takes_bounded_memory_on_every_listener() -> Result<()> {
+    let settings_frame = b"\0\0\0\x04\0\0\0\0\0";
+    let greetings: [(&[u8], &[u8]); 5] = [
+        (b"GET / HTTP/1.1\r\nhost: ", b"x"),
+        (b"", b"GET /readyz HTTP/1.1\r\nhost: x\r\n\r\n"),
+        (PREFACE, settings_frame),
+        (b"<?xml version='1.0'?><stream:stream ", b" "),
+        (
+            b"\x16\x03\x01\x3f\xff\x01\xff\xff\xff",
+            b"\x16\x03\x01\x3f\xff",
+        ),
+    ];
+    let mut probe = Probe::start().await?;
+    let settings = fs::read_to_string(probe.lab.cluster.node(1).config_file())?;
+    let (_, listen) = settings.split_once("[listen]").context("no listeners")?;
+    let lines = listen.lines().take_while(|line| !line.starts_with('['));
+    let ports = lines.filter_map(|line| line.split('"').nth(1)?.parse().ok());
+    let ports: Vec<SocketAddr> = ports.collect();
+    ensure!(ports.len() >= 7, "{ports:?}");
+    probe.reset()?;
+    let mut floods = Vec::new();
+    for (port, (prefix, repeated)) in ports.iter().flat_map(|it| greetings.map(|of| (*it, of))) {
+        floods.push(flood(
+            Box::new(TcpStream::connect(port).await?),
+            prefix,
+            repeated,
+        ));
+        // Not every port has TLS, or accepts this client.
+        if let Ok(Ok(stream)) = timeout(BLOCKED_AFTER, wire::connect(&probe.lab, port)).await {
+            floods.push(flood(stream, prefix, repeated));
+        }
+    }
+    let held = futures::future::join_all(floods).await;
+    // One connection that kept its flood would raise the average above this.
+    let kib_max = (FLOOD_BYTES >> 10) as u64 / held.len() as u64;
+    let excess = probe.check("greetings", held, kib_max).await?;
+    ensure!(excess.is_none(), "{excess:?}");
+    Ok(())
+}

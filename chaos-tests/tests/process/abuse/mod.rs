@@ -1,0 +1,173 @@
+//! The abuse limits of `docs/SECURITY.md`, and the honest crowds that must get through them.
+//!
+//! The tests take their requests from the protocol descriptors and from the node's sources, so
+//! they also cover requests that are added later.
+
+mod amplification;
+mod budgets;
+mod crowds;
+mod memory;
+mod oracle;
+mod recipients;
+mod requests;
+mod wire;
+
+use std::time::SystemTime;
+
+use anyhow::{Context as _, Result, ensure};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use roost_chaos_tests::lab::{Lab, Setup};
+use roost_chaos_tests::phones::Phones;
+use roost_chaos_tests::xmpp::{Account, XmppClient, attribute};
+use roost_client::{Accounts, Credentials};
+use roost_proto::accounts::{ChangeGroupRequest, CreateGroupRequest};
+use roost_proto::v1::server_frame::Frame;
+use roost_proto::v1::{self, Attach, Hello, client_frame};
+
+use wire::{Grpc, Session};
+
+/// Starts one node that can send SMS. Unlike in other tests, its message rates are in force.
+async fn start(setup: Setup) -> Result<(Lab, Phones)> {
+    let mut phones = Phones::start().await?;
+    let mut lab = Lab::prepare(setup, |config| phones.adapt(config))?;
+    let env = &mut lab.cluster.node_mut(1).overrides_mut().env;
+    env.retain(|name, _| !name.to_string_lossy().ends_with("_PER_SECOND"));
+    lab.cluster.start_all()?;
+    lab.cluster.wait_ready().await?;
+    Ok((lab, phones))
+}
+
+/// Returns a valid phone number.
+fn phone(number: usize) -> String {
+    format!("+49151{number:08}")
+}
+
+/// Creates an account for each of these numbers.
+async fn people(lab: &Lab, numbers: std::ops::Range<usize>) -> Result<Vec<Credentials>> {
+    let add = async |number| lab.add_device(&phone(number), "phone").await;
+    stream::iter(numbers)
+        .map(add)
+        .buffered(16)
+        .try_collect()
+        .await
+}
+
+/// Returns the client library's entry point for calls to the first node.
+fn accounts(lab: &Lab) -> Result<Accounts> {
+    let server = lab.cluster.node(1).client_url();
+    Ok(Accounts::new(vec![server])?.trust(lab.trust()))
+}
+
+fn hello(device: &Credentials, attach: bool) -> Hello {
+    Hello {
+        user: device.user.clone(),
+        device: device.device,
+        key: device.key.clone(),
+        attach: attach.then(Attach::default),
+        ..Hello::default()
+    }
+}
+
+/// Returns the message at this position of a chain.
+fn text(to: String, position: u64, body: Vec<u8>) -> Result<v1::ClientFrame> {
+    Ok(wire::frame(client_frame::Frame::Send(v1::Send {
+        id: format!("text-{position}"),
+        to,
+        chain: 1,
+        position,
+        kind: v1::Kind::Text.into(),
+        body: body.into(),
+        sent_at_ms: SystemTime::UNIX_EPOCH.elapsed()?.as_millis() as u64,
+        ..v1::Send::default()
+    })))
+}
+
+/// Sends `count` messages with this body, which must all be accepted.
+async fn send_texts(
+    lab: &Lab,
+    from: &Credentials,
+    to: &str,
+    count: u64,
+    body: &[u8],
+) -> Result<()> {
+    let grpc = Grpc::connect(lab).await?;
+    let mut session = grpc.session(hello(from, false)).await?;
+    for position in 1..=count {
+        session.send(&text(to.to_owned(), position, body.to_vec())?);
+        let frame = session.expect().await?;
+        let is_accepted = matches!(&frame, Frame::Answer(answer) if answer.error.is_none());
+        ensure!(is_accepted, "{frame:?}");
+    }
+    Ok(())
+}
+
+/// Adds an XMPP device to the account, and logs it in.
+async fn log_in_xmpp(lab: &Lab, device: &Credentials) -> Result<XmppClient> {
+    let account = Account::add(&accounts(lab)?, device).await?;
+    let mut client = XmppClient::log_in(lab.cluster.node(1).xmpp_address(), &account).await?;
+    client.bind().await?;
+    Ok(client)
+}
+
+/// Sends an `<iq>` with this id, and returns its response.
+async fn query(client: &mut XmppClient, id: &str, iq: &str) -> Result<String> {
+    client.say(iq).await?;
+    loop {
+        let element = client.element().await.with_context(|| iq.to_owned())?;
+        if attribute(&element, "id") == Some(id) {
+            return Ok(element);
+        }
+    }
+}
+
+/// Waits for the asynchronous effects of earlier requests in a cluster with one shard.
+struct Barrier {
+    grpc: Grpc,
+    owner: Credentials,
+    session: Session,
+    group: String,
+    renames: usize,
+}
+
+impl Barrier {
+    async fn new(lab: &Lab) -> Result<Self> {
+        // The canary's prefix exempts the account from the message rates.
+        let name = format!("canary-{:x}", rand::random::<u32>());
+        let owner = lab.add_device(&name, "phone").await?;
+        let grpc = Grpc::connect(lab).await?;
+        let session = grpc.session(hello(&owner, true)).await?;
+        let create = CreateGroupRequest {
+            group: format!("group.{name}"),
+            name: "barrier".to_owned(),
+            members: Vec::new(),
+        };
+        grpc.expect(&owner, "CreateGroup", &create).await?;
+        Ok(Self {
+            grpc,
+            owner,
+            session,
+            group: create.group,
+            renames: 0,
+        })
+    }
+
+    /// Sends notices through the outbox, behind all rows that are there. A new member takes three
+    /// trips: the invitation, its answer, and the notice to the others.
+    async fn wait(&mut self) -> Result<()> {
+        for _ in 0..3 {
+            self.renames += 1;
+            let name = format!("barrier {};", self.renames);
+            let rename = ChangeGroupRequest {
+                group: self.group.clone(),
+                name: name.clone(),
+                ..ChangeGroupRequest::default()
+            };
+            self.grpc
+                .expect(&self.owner, "ChangeGroup", &rename)
+                .await?;
+            let has_name = |frame: &Frame| format!("{frame:?}").contains(&name);
+            while !has_name(&self.session.expect().await?) {}
+        }
+        Ok(())
+    }
+}

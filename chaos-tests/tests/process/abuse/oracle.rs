@@ -1,0 +1,341 @@
+//! No account oracle: a user whose lookup budget is spent cannot tell whether a stranger has an
+//! account.
+//!
+//! Two clusters differ only in whether the stranger has one. The attacker sends the same requests
+//! to both, and everything that comes back must be equal apart from times and random values.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Result, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use prost::Message;
+use prost_reflect::{DynamicMessage, MessageDescriptor};
+use roost_chaos_tests::lab::{Lab, Setup, until};
+use roost_chaos_tests::phones::Phones;
+use roost_chaos_tests::xmpp::{XmppClient, attribute};
+use roost_client::Credentials;
+use roost_proto::accounts::{CreateGroupRequest, FindContactsRequest, GetProfilesRequest, Profile};
+use roost_proto::v1::client_frame::Frame as In;
+use roost_proto::v1::server_frame::Frame as Out;
+use roost_proto::v1::{self, Code, ServerFrame};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use super::requests::{self, Generator, RequestKind, descriptor, normalize};
+use super::wire::{self, Grpc, Session, frame};
+use super::{Barrier, hello, log_in_xmpp, phone, query, start};
+use crate::LIMIT;
+
+const ATTACKER: &str = "+4915200000001";
+const STRANGER: &str = "+4915200000002";
+const GROUP: &str = "group.own";
+
+/// A topic that the stranger publishes for everybody, and those of the profile.
+const TOPICS: [&str; 2] = ["keys", "http://jabber.org/protocol/nick"];
+
+/// Generated requests per field of a request, and at most.
+const REQUESTS_PER_FIELD: usize = 8;
+const REQUESTS_MAX: usize = 100;
+
+/// One of the two clusters, with the attacker's connections.
+struct World {
+    lab: Lab,
+    grpc: Grpc,
+    barrier: Barrier,
+    attacker: Credentials,
+    /// A session that began before the budget was spent.
+    early: Session,
+    /// Another device of the attacker, which gets all notices, copies, receipts and signals.
+    observer: Session,
+    xmpp: XmppClient,
+    _stranger: Option<XmppClient>,
+    _phones: Phones,
+}
+
+/// Creates the stranger's account, which shows as much as an account can, and is online.
+async fn add_stranger(lab: &Lab, grpc: &Grpc) -> Result<XmppClient> {
+    let stranger = lab.add_device(STRANGER, "phone").await?;
+    let profile = Profile {
+        name: "Stranger".to_owned(),
+        ..Profile::default()
+    };
+    grpc.expect(&stranger, "SetProfile", &profile).await?;
+    let mut client = log_in_xmpp(lab, &stranger).await?;
+    let publish = "<presence/><iq type='set' id='p'><pubsub xmlns='http://jabber.org/protocol/pubsub'>\
+        <publish node='keys'><item id='1'><key xmlns='test'/></item></publish><publish-options>\
+        <x xmlns='jabber:x:data' type='submit'><field var='pubsub#access_model'><value>open</value>\
+        </field></x></publish-options></pubsub></iq>";
+    let published = query(&mut client, "p", publish).await?;
+    ensure!(
+        attribute(&published, "type") == Some("result"),
+        "{published}"
+    );
+    Ok(client)
+}
+
+fn message(to: String) -> Result<v1::ClientFrame> {
+    super::text(to, 1, Vec::new())
+}
+
+fn shown(descriptor: MessageDescriptor, bytes: &[u8]) -> Result<String> {
+    let mut message = DynamicMessage::decode(descriptor, bytes)?;
+    normalize(&mut message);
+    Ok(format!("{:?}", bytes::Bytes::from(message.encode_to_vec())))
+}
+
+fn shown_frame(frame: Out) -> Result<String> {
+    let frame = ServerFrame { frame: Some(frame) }.encode_to_vec();
+    shown(descriptor("roost.v1.ServerFrame"), &frame)
+}
+
+impl World {
+    async fn start(has_account: bool) -> Result<Self> {
+        let setup = Setup::nodes(1).shards(1);
+        let setup = setup.toml("[session]\nmessages_per_second = 0\nbytes_per_second = 0");
+        let (lab, phones) = start(setup).await?;
+        let grpc = Grpc::connect(&lab).await?;
+        let attacker = lab.add_device(ATTACKER, "phone").await?;
+        let observer = lab.add_device(ATTACKER, "observer").await?;
+        let group = CreateGroupRequest {
+            group: GROUP.to_owned(),
+            name: "own".to_owned(),
+            members: Vec::new(),
+        };
+        grpc.expect(&attacker, "CreateGroup", &group).await?;
+        Ok(Self {
+            barrier: Barrier::new(&lab).await?,
+            xmpp: log_in_xmpp(&lab, &attacker).await?,
+            early: grpc.session(hello(&attacker, false)).await?,
+            observer: grpc.session(hello(&observer, true)).await?,
+            _stranger: match has_account {
+                true => Some(add_stranger(&lab, &grpc).await?),
+                false => None,
+            },
+            _phones: phones,
+            attacker,
+            grpc,
+            lab,
+        })
+    }
+
+    /// Spends the budget and incurs an hour of debt, so that it does not refill during the test.
+    async fn spend_lookups(&mut self) -> Result<()> {
+        for numbers in [0..1_000, 1_000..2_000, 2_000..2_099] {
+            let find = FindContactsRequest {
+                phones: numbers.map(phone).collect(),
+                ..FindContactsRequest::default()
+            };
+            self.grpc
+                .expect(&self.attacker, "FindContacts", &find)
+                .await?;
+        }
+        let users = (3_000..3_100).map(phone).collect();
+        let profiles = GetProfilesRequest { users };
+        self.grpc
+            .expect(&self.attacker, "GetProfiles", &profiles)
+            .await?;
+        let mut numbers = 4_000..;
+        until(LIMIT, "a rejected recipient", async || {
+            let to = phone(numbers.next().unwrap_or_default());
+            self.early.send(&message(to)?);
+            let frame = self.early.expect().await?;
+            let is_rejected = |it: &v1::Error| it.code() == Code::TooManyRequests;
+            let error = match frame {
+                Out::Answer(answer) => answer.error,
+                _ => None,
+            };
+            Ok(error.filter(is_rejected).map(drop))
+        })
+        .await
+    }
+
+    async fn request(&mut self, kind: &RequestKind, request: &DynamicMessage) -> Result<String> {
+        match kind {
+            RequestKind::Call(method) => {
+                match self
+                    .grpc
+                    .call(Some(&self.attacker), kind.name(), request)
+                    .await?
+                {
+                    Ok(response) => shown(method.output(), &response),
+                    Err(error) => shown(descriptor("roost.v1.Error"), &error.encode_to_vec()),
+                }
+            }
+            RequestKind::Frame(_) => {
+                let session = if kind.name() == "hello" {
+                    self.grpc.start_session(request).await?
+                } else {
+                    let mut session = self.grpc.session(hello(&self.attacker, true)).await?;
+                    session.send(request);
+                    session
+                };
+                // The observer compares what is pushed.
+                let is_pushed =
+                    |it: &Out| matches!(it, Out::Entries(_) | Out::Receipts(_) | Out::Signal(_));
+                let mut frames = session.finish().await?;
+                frames.retain(|frame| !is_pushed(frame));
+                if kind.name() == "send" {
+                    self.early.send(request);
+                    frames.push(self.early.expect().await?);
+                }
+                frames.into_iter().map(shown_frame).collect()
+            }
+        }
+    }
+
+    /// Returns the status line and the body of the response.
+    async fn http(&self, method: &str, path: &str) -> Result<String> {
+        let address = wire::web_address(&self.lab)?;
+        let mut stream = wire::connect(&self.lab, address).await?;
+        let request = format!(
+            "{method} {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\
+             authorization: {}\r\nupload-length: 1\r\nupload-metadata: to {}\r\n\r\n",
+            wire::authorization(&self.attacker),
+            STANDARD.encode(STRANGER)
+        );
+        stream.write_all(request.as_bytes()).await?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await?;
+        let status = response.lines().next().unwrap_or_default();
+        let (_, body) = response.split_once("\r\n\r\n").unwrap_or_default();
+        // The order of an error's fields is random.
+        let fields = serde_json::from_str::<BTreeMap<String, serde_json::Value>>(body);
+        let body = fields.map_or_else(|_| body.to_owned(), |fields| format!("{fields:?}"));
+        Ok(format!("{status} {body}").replace(&address.to_string(), "NODE"))
+    }
+
+    /// Returns everything that was pushed to the attacker's other device.
+    async fn observed(mut self) -> Result<BTreeSet<String>> {
+        let presence = v1::Presence {
+            online: true,
+            ..v1::Presence::default()
+        };
+        self.observer.send(&frame(In::Signal(v1::Signal {
+            to: STRANGER.to_owned(),
+            signal: Some(v1::signal::Signal::Presence(presence)),
+            ..v1::Signal::default()
+        })));
+        self.barrier.wait().await?;
+        self.observer.send(&message(ATTACKER.to_owned())?);
+        let (mut seen, mut is_complete) = (BTreeSet::new(), false);
+        while !is_complete {
+            match self.observer.expect().await? {
+                Out::Entries(entries) => {
+                    for envelope in entries.entries.into_iter().filter_map(|it| it.envelope) {
+                        is_complete |= envelope.id == "text-1";
+                        let bytes = envelope.encode_to_vec();
+                        seen.insert(shown(descriptor("roost.v1.Envelope"), &bytes)?);
+                    }
+                }
+                Out::Receipts(receipts) => {
+                    seen.extend(receipts.receipts.into_iter().map(|it| it.peer))
+                }
+                Out::Signal(signal) if signal.from != ATTACKER => drop(seen.insert(signal.from)),
+                _ => {}
+            }
+        }
+        self.lab.forget().await?;
+        Ok(seen)
+    }
+}
+
+/// Returns every known element as the content of an `<iq>` about the stranger, without its id.
+fn queries() -> Result<Vec<String>> {
+    let stranger = format!("{STRANGER}@localhost");
+    let mut children = TOPICS.map(|it| format!("<items node='{it}'/>")).to_vec();
+    children.push(format!("<item jid='{stranger}' affiliation='member'/>"));
+    let recipients = [
+        &stranger,
+        &format!("{stranger}/2"),
+        "own@groups.localhost",
+        "",
+    ];
+    let mut queries = Vec::new();
+    for (namespace, name) in requests::elements()? {
+        for to in recipients {
+            let to = if to.is_empty() {
+                String::new()
+            } else {
+                format!("to='{to}'")
+            };
+            for (kind, child) in [("get", 0), ("get", 1), ("set", 2)] {
+                let content = format!("<{name} xmlns='{namespace}'>{}</{name}>", children[child]);
+                queries.push(format!("type='{kind}' {to}>{content}</iq>"));
+            }
+        }
+    }
+    Ok(queries)
+}
+
+/// Runs an expression on both clusters, and records a difference under `$name`.
+macro_rules! compare {
+    ($differences:ident, $name:expr, $worlds:ident, |$world:ident| $request:expr) => {{
+        let (with, without) = &mut $worlds;
+        let (with, without) = tokio::try_join!(
+            async {
+                let $world = with;
+                $request.await
+            },
+            async {
+                let $world = without;
+                $request.await
+            }
+        )?;
+        if with != without {
+            let shown = format!("with an account {with:?}, without {without:?}");
+            $differences.entry($name.to_string()).or_insert(shown);
+        }
+    }};
+}
+
+#[tokio::test]
+async fn a_user_without_lookups_cannot_tell_whether_a_number_has_an_account() -> Result<()> {
+    let mut worlds = tokio::try_join!(World::start(true), World::start(false))?;
+    tokio::try_join!(worlds.0.spend_lookups(), worlds.1.spend_lookups())?;
+    let mut differences = BTreeMap::new();
+
+    // XMPP comes first, because the node closes a stream that ignores its pings.
+    let queries = queries()?;
+    ensure!(queries.len() > 500, "{queries:?}");
+    for (id, rest) in queries.iter().enumerate() {
+        let id = format!("q{id}");
+        let iq = format!("<iq id='{id}' {rest}");
+        compare!(differences, rest, worlds, |it| query(
+            &mut it.xmpp,
+            &id,
+            &iq
+        ));
+    }
+
+    let mut generator = Generator::new(vec![STRANGER.to_owned()], vec![GROUP.to_owned()])?;
+    for kind in RequestKind::all() {
+        for _ in 0..(REQUESTS_PER_FIELD * kind.fields()).clamp(1, REQUESTS_MAX) {
+            let request = generator.request(&kind);
+            compare!(differences, kind.name(), worlds, |it| it
+                .request(&kind, &request));
+        }
+        tokio::try_join!(worlds.0.barrier.wait(), worlds.1.barrier.wait())?;
+    }
+
+    let routes = requests::routes()?;
+    ensure!(routes.len() > 10, "{routes:?}");
+    for route in routes {
+        let parts = route.split('/').map(|part| match part {
+            "{owner}" | "{to}" => STRANGER,
+            _ if part.starts_with('{') => "00000000000000000000000000000001",
+            _ => part,
+        });
+        let path = parts.collect::<Vec<_>>().join("/");
+        for method in ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE"] {
+            compare!(differences, route, worlds, |it| it.http(method, &path));
+        }
+    }
+
+    let (with, without) = tokio::try_join!(worlds.0.observed(), worlds.1.observed())?;
+    if with != without {
+        let only: Vec<_> = with.symmetric_difference(&without).collect();
+        differences.insert("pushed".to_owned(), format!("only one gets {only:?}"));
+    }
+    ensure!(differences.is_empty(), "{differences:#?}");
+    Ok(())
+}

@@ -1,0 +1,70 @@
+//! Nothing that one user sends keeps the messages of others from their recipient.
+
+use anyhow::{Result, ensure};
+use roost_chaos_tests::lab::Setup;
+use roost_chaos_tests::xmpp::{XmppClient, attribute};
+use roost_proto::accounts::CreateGroupRequest;
+
+use super::wire::Grpc;
+use super::{Barrier, log_in_xmpp, people, send_texts, start};
+
+/// Reads up to the message with this text, and answers pings meanwhile. Returns all that was read.
+async fn read_until(client: &mut XmppClient, text: &str) -> Result<String> {
+    let mut all = String::new();
+    loop {
+        let element = client.element().await?;
+        all += &element;
+        if element.contains(&format!("<body>{text}</body>")) {
+            return Ok(all);
+        }
+        if let Some(id) = attribute(&element, "id").filter(|_| element.contains("<ping ")) {
+            client
+                .say(&format!("<iq type='result' id='{id}'/>"))
+                .await?;
+        }
+    }
+}
+
+/// Method: the group's messages fill the client's window while they wait for it to enter the room.
+#[tokio::test]
+async fn a_busy_group_does_not_stall_an_xmpp_client_that_ignores_it() -> Result<()> {
+    let (lab, _phones) = start(Setup::nodes(1).shards(1)).await?;
+    let users = people(&lab, 0..3).await?;
+    let (attacker, friend, victim) = (&users[0], &users[1], &users[2]);
+    let mut client = log_in_xmpp(&lab, victim).await?;
+    let create = CreateGroupRequest {
+        group: "group.busy".to_owned(),
+        name: "busy".to_owned(),
+        members: vec![victim.user.clone()],
+    };
+    let grpc = Grpc::connect(&lab).await?;
+    grpc.expect(attacker, "CreateGroup", &create).await?;
+    send_texts(&lab, attacker, &create.group, 300, b"x").await?;
+    Barrier::new(&lab).await?.wait().await?;
+    send_texts(&lab, friend, &victim.user, 1, b"hello").await?;
+    client.say("<presence/>").await?;
+    read_until(&mut client, "hello").await?;
+    lab.forget().await
+}
+
+/// A client whose parser fails never acknowledges the message, and gets it again after each login.
+#[tokio::test]
+async fn xml_that_some_parsers_reject_is_not_passed_on() -> Result<()> {
+    let (lab, _phones) = start(Setup::nodes(1)).await?;
+    let users = people(&lab, 0..2).await?;
+    let mut attacker = log_in_xmpp(&lab, &users[0]).await?;
+    let mut victim = log_in_xmpp(&lab, &users[1]).await?;
+    let message = format!(
+        "<message type='chat' id='m' to='{}@localhost'><body>hello</body>\
+         <x xmlns='jabber:x:oob'><url/><\u{2070}poison/></x></message>",
+        users[1].user
+    );
+    attacker.say(&message).await?;
+    victim.say("<presence/>").await?;
+    let read = read_until(&mut victim, "hello").await?;
+    ensure!(
+        read.contains("<url/>") && !read.contains("poison"),
+        "{read}"
+    );
+    lab.forget().await
+}

@@ -1,0 +1,218 @@
+//! Generates requests of every kind from the protocol descriptors and the node's sources.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+use std::sync::LazyLock;
+use std::time::SystemTime;
+
+use anyhow::Result;
+use prost_reflect::{
+    DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, MethodDescriptor,
+    ReflectMessage as _, Value,
+};
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
+use rand::{Rng as _, SeedableRng as _};
+use roost_chaos_tests::lab::files;
+
+pub(super) static PROTOCOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
+    DescriptorPool::decode(roost_proto::CLIENT_DESCRIPTORS).expect("valid descriptors")
+});
+
+/// A kind of request of the native protocol.
+#[derive(Clone, Debug)]
+pub(super) enum RequestKind {
+    /// A method of the accounts service.
+    Call(MethodDescriptor),
+    /// A variant of `ClientFrame`.
+    Frame(FieldDescriptor),
+}
+
+impl RequestKind {
+    pub(super) fn all() -> Vec<Self> {
+        let services = PROTOCOL.services().map(|it| it.name().to_owned());
+        let services: BTreeSet<_> = services.collect();
+        let known = ["Accounts", "Admin", "Messaging"].map(str::to_owned);
+        assert_eq!(services, known.into(), "add the new service to these tests");
+        let accounts = PROTOCOL.get_service_by_name("roost.accounts.v1.Accounts");
+        let accounts = accounts.expect("the accounts service");
+        let frame = descriptor("roost.v1.ClientFrame");
+        let calls = accounts.methods().map(Self::Call);
+        calls.chain(frame.fields().map(Self::Frame)).collect()
+    }
+
+    /// Returns the number of fields of such a request.
+    pub(super) fn fields(&self) -> usize {
+        match self {
+            Self::Call(method) => method.input().fields().len(),
+            Self::Frame(field) => field.kind().as_message().map_or(1, |it| it.fields().len()),
+        }
+    }
+
+    pub(super) fn name(&self) -> &str {
+        match self {
+            Self::Call(method) => method.name(),
+            Self::Frame(field) => field.name(),
+        }
+    }
+}
+
+pub(super) fn descriptor(name: &str) -> MessageDescriptor {
+    let found = PROTOCOL.get_message_by_name(name);
+    found.expect("a message of the protocol")
+}
+
+/// Fills messages with values that are mostly valid, and aimed at some users and groups.
+pub(super) struct Generator {
+    random: StdRng,
+    users: Vec<String>,
+    groups: Vec<String>,
+    /// The share of the messages that go to a group.
+    pub(super) to_groups: f64,
+    now_ms: u64,
+}
+
+impl Generator {
+    pub(super) fn new(users: Vec<String>, groups: Vec<String>) -> Result<Self> {
+        Ok(Self {
+            random: StdRng::seed_from_u64(0),
+            users,
+            groups,
+            to_groups: 0.0,
+            now_ms: SystemTime::UNIX_EPOCH.elapsed()?.as_millis() as u64,
+        })
+    }
+
+    /// Returns a request message, or a `ClientFrame`.
+    pub(super) fn request(&mut self, kind: &RequestKind) -> DynamicMessage {
+        match kind {
+            RequestKind::Call(method) => self.message(method.input()),
+            RequestKind::Frame(field) => {
+                let mut frame = DynamicMessage::new(field.parent_message().clone());
+                frame.set_field(field, self.value(field));
+                frame
+            }
+        }
+    }
+
+    fn message(&mut self, descriptor: MessageDescriptor) -> DynamicMessage {
+        let mut message = DynamicMessage::new(descriptor.clone());
+        for field in descriptor.fields() {
+            let is_optional = field.is_list() || field.supports_presence();
+            if field.is_map() || is_optional && self.random.random_ratio(2, 3) {
+                continue;
+            }
+            let value = if field.is_list() {
+                let values = (0..self.users.len()).map(|_| self.value(&field));
+                Value::List(values.collect())
+            } else {
+                self.value(&field)
+            };
+            message.set_field(&field, value);
+        }
+        message
+    }
+
+    fn value(&mut self, field: &FieldDescriptor) -> Value {
+        match field.kind() {
+            Kind::String => Value::String(self.text(field)),
+            Kind::Bytes => {
+                let sizes: &[usize] = match field.name() {
+                    "body" => &[10, 2_000, 2_000, 2_000, 100_000],
+                    "server_key" => &[0],
+                    _ => &[32],
+                };
+                let (size, byte) = (self.one_of(sizes), self.random.random());
+                Value::Bytes(vec![byte; size].into())
+            }
+            Kind::Bool => Value::Bool(self.random.random()),
+            Kind::Uint32 => Value::U32(self.one_of(&[0, 1, 2, u32::MAX])),
+            Kind::Uint64 | Kind::Fixed64 => Value::U64(match field.name() {
+                "chain" => self.random.random(),
+                "position" => self.one_of(&[1, 1, 1, 1, 2]),
+                "sent_at_ms" => self.one_of(&[self.now_ms, self.now_ms, self.now_ms, 1]),
+                "ttl_ms" => self.one_of(&[0, 0, 0, 0, 1 << 62]),
+                _ => self.one_of(&[0, 1, 1 << 62]),
+            }),
+            Kind::Enum(values) => {
+                let values: Vec<_> = values.values().map(|it| it.number()).collect();
+                Value::EnumNumber(self.one_of(&values))
+            }
+            Kind::Message(descriptor) => Value::Message(self.message(descriptor)),
+            other => panic!("the generator does not know the type {other:?}"),
+        }
+    }
+
+    /// A text field gets a user unless it is known to mean something else.
+    fn text(&mut self, field: &FieldDescriptor) -> String {
+        let fresh = format!("x{}", self.random.random::<u32>());
+        match (field.parent_message().name(), field.name()) {
+            ("CreateGroupRequest", "group") => format!("group.{fresh}"),
+            (_, "id" | "name" | "new_name" | "device_name") => fresh,
+            (_, "country") => String::new(),
+            (_, "group") => self.one_of(&self.groups.clone()),
+            (_, "to") if self.random.random_bool(self.to_groups) => {
+                self.one_of(&self.groups.clone())
+            }
+            _ => self.one_of(&self.users.clone()),
+        }
+    }
+
+    fn one_of<T: Clone>(&mut self, values: &[T]) -> T {
+        values.choose(&mut self.random).expect("a value").clone()
+    }
+}
+
+/// Clears the times and random values of a message, and of all messages in it.
+pub(super) fn normalize(message: &mut DynamicMessage) {
+    let parent = message.descriptor();
+    for field in parent.fields() {
+        let is_random = matches!(
+            (parent.name(), field.name()),
+            ("LinkCode" | "GroupInvite", "code") | (_, "password" | "epoch" | "seen_day")
+        );
+        if is_random || field.name().ends_with("_ms") {
+            message.clear_field(&field);
+        }
+    }
+    for (_, value) in message.fields_mut() {
+        let values: Vec<&mut Value> = match value {
+            Value::List(values) => values.iter_mut().collect(),
+            Value::Map(values) => values.values_mut().collect(),
+            value => vec![value],
+        };
+        let messages = values.into_iter().filter_map(Value::as_message_mut);
+        messages.for_each(normalize);
+    }
+}
+
+/// Returns the text of all source files in a directory of the node.
+fn sources(directory: &str) -> Result<String> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/src");
+    let texts = files(&root.join(directory))?.into_iter();
+    Ok(texts.map(fs::read_to_string).collect::<Result<_, _>>()?)
+}
+
+/// Returns the paths of all HTTP routes, with their `{parameters}`.
+pub(super) fn routes() -> Result<BTreeSet<String>> {
+    let sources = sources("edge")?;
+    let routes = sources.split(".route(").skip(1).filter_map(|rest| {
+        let path = rest.trim_start().strip_prefix('"')?;
+        Some(path.split('"').next()?.to_owned())
+    });
+    Ok(routes.collect())
+}
+
+/// Returns the namespaces and names of all XML elements that the node's sources mention.
+pub(super) fn elements() -> Result<BTreeSet<(String, String)>> {
+    let sources = sources("xmpp")?;
+    let quoted = |text: &str| Some(text.split_once('"')?.0.to_owned());
+    let elements = sources.split("ns::").skip(1).filter_map(|rest| {
+        let (constant, rest) = rest.split_once(", \"")?;
+        let (_, namespace) = sources.split_once(&format!("const {constant}: &str = \""))?;
+        let is_name = |name: &String| name.chars().all(|it| it.is_alphanumeric() || it == '-');
+        Some((quoted(namespace)?, quoted(rest).filter(is_name)?))
+    });
+    Ok(elements.collect())
+}
