@@ -63,8 +63,8 @@ pub(super) trait Wire: Send {
     /// Whether the server's header was queued.
     fn has_begun(&self) -> bool;
 
-    /// Queues an element.
-    fn put(&mut self, element: &Element);
+    /// Queues an element. Returns its size in bytes.
+    fn put(&mut self, element: &Element) -> usize;
 
     /// Whether few enough bytes wait for the client. Otherwise nothing is read from it.
     fn has_room(&self) -> bool;
@@ -187,10 +187,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Wire for Tcp<S> {
         self.has_begun
     }
 
-    fn put(&mut self, element: &Element) {
+    fn put(&mut self, element: &Element) -> usize {
         let mut text = String::new();
         element.write(ns::CLIENT, &mut text);
         self.output.extend_from_slice(text.as_bytes());
+        text.len()
     }
 
     fn has_room(&self) -> bool {
@@ -234,12 +235,6 @@ impl Web {
             keep_alive_at: Instant::now() + KEEP_ALIVE_INTERVAL,
             is_ping_due: false,
         }
-    }
-
-    fn put_alone(&mut self, element: &Element) {
-        let text = element.to_xml();
-        self.output_bytes += text.len();
-        self.output.push_back(text.into());
     }
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -311,15 +306,19 @@ impl Wire for Web {
 
     fn begin(&mut self, header: Element) {
         self.has_begun = true;
-        self.put_alone(&header.renamed(ns::FRAMING, "open"));
+        self.put(&header.renamed(ns::FRAMING, "open"));
     }
 
     fn has_begun(&self) -> bool {
         self.has_begun
     }
 
-    fn put(&mut self, element: &Element) {
-        self.put_alone(element);
+    fn put(&mut self, element: &Element) -> usize {
+        let text = element.to_xml();
+        let bytes = text.len();
+        self.output_bytes += bytes;
+        self.output.push_back(text.into());
+        bytes
     }
 
     fn has_room(&self) -> bool {
@@ -331,7 +330,7 @@ impl Wire for Web {
     }
 
     fn end(&mut self) {
-        self.put_alone(&Element::new(ns::FRAMING, "close"));
+        self.put(&Element::new(ns::FRAMING, "close"));
     }
 
     async fn flush(&mut self) -> io::Result<()> {

@@ -47,6 +47,32 @@ async fn a_busy_group_does_not_stall_an_xmpp_client_that_ignores_it() -> Result<
     lab.forget().await
 }
 
+/// A request behind a large backlog would reach a slow client only after its time limit.
+#[tokio::test]
+async fn a_slow_xmpp_client_acknowledges_a_backlog_in_small_steps() -> Result<()> {
+    const MESSAGES: u64 = 12;
+    let (lab, _phones) = start(Setup::nodes(1)).await?;
+    let users = people(&lab, 0..2).await?;
+    let mut client = log_in_xmpp(&lab, &users[1]).await?;
+    send_texts(&lab, &users[0], &users[1].user, MESSAGES, &[b'x'; 65_000]).await?;
+    client.say("<presence/>").await?;
+    let (mut received, mut since_request) = (0, 0);
+    while received < MESSAGES {
+        let element = client.element().await?;
+        if element.starts_with("<message") {
+            (received, since_request) = (received + 1, since_request + 1);
+            ensure!(since_request <= 3, "no request after {received} messages");
+        } else if let Some(id) = attribute(&element, "id").filter(|_| element.contains("<ping ")) {
+            tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+            client
+                .say(&format!("<iq type='result' id='{id}'/>"))
+                .await?;
+            since_request = 0;
+        }
+    }
+    lab.forget().await
+}
+
 /// A client whose parser fails never acknowledges the message, and gets it again after each login.
 #[tokio::test]
 async fn xml_that_some_parsers_reject_is_not_passed_on() -> Result<()> {

@@ -20,6 +20,13 @@ const SILENCE_MAX: Duration = Duration::from_secs(5 * 60);
 /// A client that does not answer within this time has gone.
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 
+/// Maximum bytes of messages between two requests for an acknowledgement, besides the last message.
+/// A slow client then acknowledges its backlog step by step.
+const REQUEST_EVERY_BYTES: usize = 128 * 1024;
+
+/// A client gets the time to read the bytes ahead of a request at this rate.
+const SLOW_BYTES_PER_SECOND: usize = 2_000;
+
 /// Time limit for stanzas that are not handled yet when the client resumes. The login has a limit, too.
 const SETTLE_WITHIN: Duration = Duration::from_secs(3);
 
@@ -127,7 +134,7 @@ impl Stream {
             .with("previd", &*id);
         wire.put(&resumed);
         for stanza in self.unacked.kept() {
-            wire.put(stanza);
+            self.bytes_since_request += wire.put(stanza);
         }
         for handled in done {
             self.handled(wire, handled)?;
@@ -140,11 +147,18 @@ impl Stream {
         Ok(true)
     }
 
+    /// Whether further messages may be sent now.
+    pub(super) fn has_room(&self, wire: &impl Wire) -> bool {
+        wire.has_room() && self.bytes_since_request < REQUEST_EVERY_BYTES
+    }
+
     /// Makes the client acknowledge what it has received.
     pub(super) fn ask(&mut self, wire: &mut impl Wire) {
         self.asked_at = Some(Instant::now());
+        self.bytes_before_request = std::mem::take(&mut self.bytes_since_request);
         if self.unacked.is_enabled() {
-            return wire.put(&Element::new(ns::ACKS, "r"));
+            wire.put(&Element::new(ns::ACKS, "r"));
+            return;
         }
         let ping = Element::new(ns::CLIENT, "iq")
             .with("type", "get")
@@ -207,8 +221,10 @@ impl Stream {
     }
 
     fn silent_until(&self) -> Instant {
+        let reading = (self.bytes_before_request / SLOW_BYTES_PER_SECOND) as u64;
+        let reading = Duration::from_secs(reading).min(SILENCE_MAX);
         match self.asked_at {
-            Some(asked_at) if self.is_unanswered() => asked_at + ANSWER_WITHIN,
+            Some(asked_at) if self.is_unanswered() => asked_at + ANSWER_WITHIN + reading,
             _ => self.heard_at + SILENCE_MAX,
         }
     }

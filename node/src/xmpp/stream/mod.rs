@@ -189,6 +189,9 @@ pub(super) struct Stream {
     heard_at: Instant,
     /// When the client was asked to answer. `None` once it has answered.
     asked_at: Option<Instant>,
+    /// Bytes of stanzas since the last request for an acknowledgement, and ahead of that request.
+    bytes_since_request: usize,
+    bytes_before_request: usize,
 }
 
 impl Stream {
@@ -226,6 +229,8 @@ impl Stream {
             resumption: None,
             heard_at: Instant::now(),
             asked_at: None,
+            bytes_since_request: 0,
+            bytes_before_request: 0,
         }))
     }
 
@@ -240,10 +245,10 @@ impl Stream {
                 return end;
             }
             // Without room, the client's response is what lets this loop continue.
-            let has_room = wire.has_room();
-            if (self.unacked.is_due() || !has_room) && self.asked_at.is_none() {
+            if (self.unacked.is_due() || !self.has_room(wire)) && self.asked_at.is_none() {
                 self.ask(wire);
             }
+            let has_room = self.has_room(wire);
             let reads = self.stanzas.has_room() && self.questions < QUESTIONS_MAX;
             let wakes_at = self.wakes_at(has_room);
             let resumption = self.resumption.as_ref();
@@ -344,7 +349,7 @@ impl Stream {
 
     /// Sends a stanza. Other elements are not counted, and are put on the wire directly.
     fn say(&mut self, wire: &mut impl Wire, stanza: Element) {
-        wire.put(&stanza);
+        self.bytes_since_request += wire.put(&stanza);
         self.unacked.sent(stanza);
     }
 
@@ -470,7 +475,7 @@ impl Stream {
     /// Delivers what has waited for its turn.
     async fn deliver_due(&mut self, wire: &mut impl Wire) -> Result<(), End> {
         let now = Instant::now();
-        while wire.has_room()
+        while self.has_room(wire)
             && let Some(due) = self.received.groups.next(now, self.is_behind())
         {
             match due {
