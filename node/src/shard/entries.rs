@@ -198,7 +198,7 @@ pub(super) fn remove(
     reduce_shares(step, name, gone)
 }
 
-/// What the counted entries of a holder take of a queue.
+/// The part of a queue that the counted entries of a holder take.
 pub(super) fn share(
     step: &mut Step<'_, '_>,
     name: &str,

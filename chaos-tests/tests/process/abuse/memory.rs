@@ -364,7 +364,7 @@ async fn floods_and_endless_requests_take_bounded_memory_on_every_transport() ->
     Ok(())
 }
 
-/// What a hostile gRPC client does on each stream of one connection.
+/// The behavior of a hostile gRPC client on each stream of one connection.
 #[derive(Clone, Debug)]
 enum Streams {
     /// Calls these methods in turn with a request that lacks its last byte.
