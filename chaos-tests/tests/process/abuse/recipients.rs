@@ -4,9 +4,10 @@ use anyhow::{Result, ensure};
 use roost_chaos_tests::lab::Setup;
 use roost_chaos_tests::xmpp::{XmppClient, attribute};
 use roost_proto::accounts::CreateGroupRequest;
+use roost_proto::v1::Subscription;
 
 use super::wire::Grpc;
-use super::{Barrier, log_in_xmpp, people, send_texts, start};
+use super::{Barrier, accounts, log_in_xmpp, people, query, send_texts, start};
 
 /// Reads up to the message with this text, and answers pings meanwhile. Returns all that was read.
 async fn read_until(client: &mut XmppClient, text: &str) -> Result<String> {
@@ -70,6 +71,47 @@ async fn a_slow_xmpp_client_acknowledges_a_backlog_in_small_steps() -> Result<()
             since_request = 0;
         }
     }
+    lab.forget().await
+}
+
+/// Method: the victim acknowledges nothing during the flood, like a client on a slow link.
+#[tokio::test]
+async fn a_contact_cannot_put_many_signals_ahead_of_a_message() -> Result<()> {
+    const AHEAD_BYTES_MAX: usize = 512 << 10;
+    let (lab, _phones) = start(Setup::nodes(1).shards(1)).await?;
+    let users = people(&lab, 0..3).await?;
+    let (attacker, friend, victim) = (&users[0], &users[1], &users[2]);
+    for (from, to) in [(attacker, victim), (victim, attacker)] {
+        let (asks, allows) = (accounts(&lab)?.login(from)?, accounts(&lab)?.login(to)?);
+        asks.subscribe(&to.user, Subscription::Subscribe).await?;
+        Barrier::new(&lab).await?.wait().await?;
+        let allowed = allows.subscribe(&from.user, Subscription::Subscribed);
+        allowed.await?;
+    }
+    Barrier::new(&lab).await?.wait().await?;
+    let mut client = log_in_xmpp(&lab, victim).await?;
+    client.say("<presence/>").await?;
+    send_texts(&lab, friend, &victim.user, 1, b"first").await?;
+    read_until(&mut client, "first").await?;
+
+    let mut flooder = log_in_xmpp(&lab, attacker).await?;
+    let ping = "<iq type='get' id='p'><ping xmlns='urn:xmpp:ping'/></iq>";
+    let result = format!(
+        "<iq type='result' id='r' to='{}@localhost/2'>\
+         <query xmlns='http://jabber.org/protocol/disco#info'>{}</query></iq>",
+        victim.user,
+        "x".repeat(3_500)
+    );
+    for _ in 0..100 {
+        flooder.say(&result.repeat(5)).await?;
+        query(&mut flooder, "p", ping).await?;
+    }
+    send_texts(&lab, attacker, &victim.user, 1, b"hello").await?;
+    let ahead = read_until(&mut client, "hello").await?.len();
+    ensure!(
+        (64 << 10..AHEAD_BYTES_MAX).contains(&ahead),
+        "{ahead} bytes"
+    );
     lab.forget().await
 }
 

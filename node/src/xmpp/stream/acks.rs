@@ -152,6 +152,12 @@ impl Stream {
         wire.has_room() && self.bytes_since_request < REQUEST_EVERY_BYTES
     }
 
+    /// Whether a signal may be sent now. Otherwise it is dropped, so that signals cannot fill the
+    /// socket of a slow client ahead of its messages.
+    pub(super) fn has_room_for_signals(&self, wire: &impl Wire) -> bool {
+        wire.has_room() && self.bytes_since_request < 2 * REQUEST_EVERY_BYTES
+    }
+
     /// Makes the client acknowledge what it has received.
     pub(super) fn ask(&mut self, wire: &mut impl Wire) {
         self.asked_at = Some(Instant::now());

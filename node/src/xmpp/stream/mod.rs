@@ -284,8 +284,7 @@ impl Stream {
                         return end;
                     }
                 }
-                // Signals may be lost, so a client that does not read gets none.
-                Some(signal) = signals.next() => if self.is_present && wire.has_room() {
+                Some(signal) = signals.next() => if self.is_present && self.has_room_for_signals(wire) {
                     self.signal(wire, signal);
                 },
                 Some(event) = self.news.next(), if has_room => {
