@@ -117,8 +117,6 @@ pub enum Effect {
     None,
     /// Entries for the members of a group. Rejected while [`Budget::FanOut`] is in debt.
     FanOut,
-    /// As `FanOut`, but never rejected: a member can always leave, and only once.
-    Departure,
     /// An SMS.
     Sms,
 }
@@ -404,9 +402,6 @@ pub fn command(command: &Command) -> Policy<'_> {
 fn group_change(change: &ChangeGroup) -> Cost<'_> {
     let cost = Cost::of(Budget::Changes);
     match &change.action {
-        Some(Action::Edit(edit)) if edit.only_removes(&change.by) => {
-            cost.causing(Effect::Departure)
-        }
         // The member list shows who has joined.
         Some(Action::Create(edit) | Action::Edit(edit) | Action::Manage(edit)) => cost
             .causing(Effect::FanOut)

@@ -206,14 +206,8 @@ impl Limiter {
                 let submit = self.submit(shard, command, within);
                 self.rates.fan_out(user, None, submit).await
             }
-            (Effect::Departure, Caller::User(user)) => {
-                let outcome = self.submit(shard, command, within).await?;
-                self.rates.charge_fan_out(user, outcome.fan_out);
-                Ok(outcome)
-            }
             (Effect::Sms, _) => self.send_sms(caller, shard, command).await,
-            (Effect::None, _)
-            | (Effect::FanOut | Effect::Departure, Caller::Network(_) | Caller::Trusted) => {
+            (Effect::None, _) | (Effect::FanOut, Caller::Network(_) | Caller::Trusted) => {
                 self.submit(shard, command, within).await
             }
         };

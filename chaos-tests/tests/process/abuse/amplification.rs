@@ -7,7 +7,8 @@ use anyhow::{Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use roost_chaos_tests::lab::{Lab, Setup};
 use roost_client::Credentials;
-use roost_proto::accounts::CreateGroupRequest;
+use roost_proto::accounts::{ChangeGroupRequest, CreateGroupRequest, DeleteAccountRequest};
+use roost_proto::v1::Code;
 use tokio::time::Instant;
 
 use super::requests::{Generator, RequestKind};
@@ -111,6 +112,64 @@ async fn no_request_writes_more_than_a_multiple_of_the_rates() -> Result<()> {
     println!("percent of the limit: {:?}", &percents[..5]);
     ensure!(percents[0].0 <= 100, "a flood exceeds the limit");
     ensure!(percents[0].0 >= 25, "no flood comes near the limit");
+    lab.forget().await
+}
+
+/// Method: the attacker collects many groups at no cost, and then leaves them all at once. Whatever
+/// groups are left, the deletion of the account leaves with one notice per member.
+#[tokio::test]
+async fn leaving_many_groups_stays_within_the_rate() -> Result<()> {
+    const GROUPS: u64 = 100;
+    const VICTIMS: u64 = 30;
+    const MESSAGES_PER_SECOND: u64 = 2;
+    let rates = format!("[session]\nmessages_per_second = {MESSAGES_PER_SECOND}");
+    let (lab, _phones) = start(Setup::nodes(1).shards(1).toml(rates)).await?;
+    let users = people(&lab, 0..VICTIMS as usize + 1).await?;
+    let members: Vec<_> = users.iter().map(|it| it.user.clone()).collect();
+    let (attacker, victims) = (&users[0], &members[1..]);
+    let (grpc, mut barrier) = (Grpc::connect(&lab).await?, Barrier::new(&lab).await?);
+    let groups: Vec<_> = (0..GROUPS).map(|it| format!("group.{it}")).collect();
+    for group in &groups {
+        let create = CreateGroupRequest {
+            group: group.clone(),
+            name: "victims".to_owned(),
+            members: members.clone(),
+        };
+        grpc.expect(&barrier.owner, "CreateGroup", &create).await?;
+    }
+    barrier.wait().await?;
+    let (before, began) = (queued(&lab, victims).await?.0, Instant::now());
+
+    let leave = async |group: &String| {
+        let leave = ChangeGroupRequest {
+            group: group.clone(),
+            remove: vec![attacker.user.clone()],
+            ..ChangeGroupRequest::default()
+        };
+        grpc.call(Some(attacker), "ChangeGroup", &leave).await
+    };
+    let responses = futures::future::try_join_all(groups.iter().map(leave)).await?;
+    for error in responses.iter().filter_map(|it| it.as_ref().err()) {
+        let may_retry = error.code() == Code::Overloaded && error.retry_after_ms > 0;
+        ensure!(may_retry, "{error:?}");
+    }
+    barrier.wait().await?;
+    let entries = queued(&lab, victims).await?.0 - before;
+    let seconds = 10 + 1 + began.elapsed().as_secs() + 1;
+    let entries_max = 11 * MESSAGES_PER_SECOND * seconds + 4 * 2 * VICTIMS;
+    ensure!(
+        (VICTIMS..=entries_max).contains(&entries),
+        "{entries} of {entries_max} entries"
+    );
+
+    let delete = DeleteAccountRequest {
+        user: attacker.user.clone(),
+        ..DeleteAccountRequest::default()
+    };
+    grpc.expect(attacker, "DeleteAccount", &delete).await?;
+    barrier.wait().await?;
+    let entries = queued(&lab, victims).await?.0 - before;
+    ensure!(entries == GROUPS * VICTIMS, "{entries} entries in all");
     lab.forget().await
 }
 
