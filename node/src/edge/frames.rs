@@ -22,12 +22,11 @@ const HELLO_BYTES_MAX: usize = 4 * 1024;
 
 /// What a frame may have besides two bodies.
 const OVERHEAD_BYTES: usize = 64 * 1024;
-/// A frame of this size is always accepted. Its body may still be refused with `TOO_LARGE`, and the session goes on.
-const BYTES_MIN: usize = 1024 * 1024;
 
-/// The largest frame of a client. A larger one ends the session.
+/// Returns the maximum size of a client's frame. A larger frame ends the session; a smaller one
+/// with too large a body is only rejected. Each session can hold this much in its read buffer.
 pub(crate) fn bytes_max(queue: &config::Queue) -> usize {
-    (queue.body_bytes_max as usize * 2 + OVERHEAD_BYTES).max(BYTES_MIN)
+    queue.body_bytes_max as usize * 2 + OVERHEAD_BYTES
 }
 
 /// Serves a session until one side ends it, or `ended` is cancelled. A client that answers no ping, or does not read, is cut off.

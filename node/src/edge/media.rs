@@ -14,7 +14,7 @@ use axum::routing::{get, post};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{Bytes, BytesMut};
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use roost_proto::v1::{Code, Error};
 use serde::Deserialize;
 use tokio::sync::mpsc;
@@ -26,7 +26,7 @@ use crate::accounts::Identity;
 use crate::blobs::BLOCK_BYTES;
 use crate::gate::Gate;
 use crate::listener::Connection;
-use crate::media::{File, Media, NewFile, Purpose, Transfer, Writer};
+use crate::media::{BlockPermit, File, Media, NewFile, Purpose, Transfer, Writer};
 use crate::router::refusal;
 
 const VERSION: &str = "1.0.0";
@@ -41,7 +41,7 @@ const OFFSET_STREAM: &str = "application/offset+octet-stream";
 const GATHERED_BYTES: usize = BLOCK_BYTES / 2;
 /// Blocks of a download that are read at the same time.
 const READ_AHEAD: usize = 2;
-/// A client that sends or reads nothing for this long has to continue with a new request.
+/// A client that sends nothing for this long has to continue its upload with a new request.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// What the requests need.
@@ -400,28 +400,33 @@ async fn content(
 ) -> Result<impl futures::Stream<Item = std::io::Result<Bytes>> + use<>, Error> {
     let block = BLOCK_BYTES as u64;
     let (first, end) = (range.start / block, range.end.div_ceil(block));
-    // The transfer ends with the body, after its last block.
-    let (media, file) = (Arc::clone(media), Arc::new((file, transfer)));
-    let read = move |number| {
+    let (media, file, transfer) = (Arc::clone(media), Arc::new(file), Arc::new(transfer));
+    let reserve = move |number| {
+        let permit = Arc::clone(&transfer).reserve_block();
+        permit.map(move |permit| (number, permit))
+    };
+    let read = move |(number, permit): (u64, BlockPermit)| {
         let (media, file, range) = (Arc::clone(&media), Arc::clone(&file), range.clone());
         async move {
-            let bytes = media.read(&file.0, number).await?;
+            let bytes = media.read(&file, number).await?;
             let start = number * block;
             let within = |at: u64| usize::try_from(at.saturating_sub(start)).unwrap_or(usize::MAX);
             let end = within(range.end).min(bytes.len());
-            Ok(bytes.slice(within(range.start).min(end)..end))
+            Ok(permit.hold(bytes.slice(within(range.start).min(end)..end)))
         }
     };
-    let begin = read(first).await?;
-    let rest = stream::iter(first + 1..end).map(read).buffered(READ_AHEAD);
+    let begin = read(reserve(first).await).await?;
+    let rest = stream::iter(first + 1..end).then(reserve);
+    let rest = rest.map(read).buffered(READ_AHEAD);
     let all = stream::iter([Ok(begin)]).chain(rest);
     let all = all.map_err(|error| std::io::Error::other(error.message));
-    // A task of its own reads the blocks, because the server asks a body for more only while its client reads.
+    // A task reads the blocks, because the server polls a body only while its client reads. The
+    // task ends with the body, or when the connection drops the blocks that it waits for.
     let (sender, receiver) = mpsc::channel(1);
     tokio::spawn(async move {
         let mut all = std::pin::pin!(all);
         while let Some(block) = all.next().await {
-            if !matches!(timeout(SILENCE_MAX, sender.send(block)).await, Ok(Ok(()))) {
+            if sender.send(block).await.is_err() {
                 return;
             }
         }

@@ -36,8 +36,8 @@ use crate::types::{NodeId, ShardId, UserId};
 
 pub use bucket::{Bucket, Usage, open_s3};
 pub use links::Purpose;
-pub use transfers::Transfer;
 use transfers::Transfers;
+pub use transfers::{BlockPermit, Transfer};
 pub use upload::Writer;
 
 /// Time limit for a node to store or read one block.

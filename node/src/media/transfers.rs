@@ -1,9 +1,11 @@
-//! Bounds the uploads and downloads of a node. Each has a few blocks in memory, also while its client does not go on.
+//! Limits the uploads and downloads of a node, and the blocks that downloads hold in memory.
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use roost_proto::v1::{Code, Error};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::listener::{Connection, Pinned};
 use crate::router::refusal;
@@ -15,6 +17,11 @@ const OF_ONE_MAX: usize = 64;
 /// When a refused client may try again.
 const RETRY_MS: u64 = 1_000;
 
+/// Number of a client's transfers that may read ahead. Further ones hold one block at a time.
+const READING_AHEAD_MAX: usize = 4;
+/// Maximum number of blocks in memory of a download that reads ahead.
+const BLOCKS_MAX: usize = 4;
+
 /// The transfers that have not ended, each with its client.
 #[derive(Clone, Default)]
 pub(super) struct Transfers(Arc<Mutex<Vec<String>>>);
@@ -23,7 +30,21 @@ pub(super) struct Transfers(Arc<Mutex<Vec<String>>>);
 pub struct Transfer {
     all: Transfers,
     client: String,
+    blocks: Arc<Semaphore>,
     _connection: Pinned,
+}
+
+/// Memory for one block of a download.
+pub struct BlockPermit {
+    _permit: OwnedSemaphorePermit,
+    /// A download counts for as long as any of its blocks is in memory.
+    _transfer: Arc<Transfer>,
+}
+
+/// A block that holds its permit until the connection has written or dropped it.
+struct Block {
+    bytes: Bytes,
+    _permit: BlockPermit,
 }
 
 impl Transfers {
@@ -36,14 +57,48 @@ impl Transfers {
             TRANSFERS_MAX.. => (Code::Overloaded, "this node is busy with files"),
             _ => {
                 open.push(client.clone());
+                let reads_ahead = of_one < READING_AHEAD_MAX;
+                let blocks = if reads_ahead { BLOCKS_MAX } else { 1 };
                 return Ok(Transfer {
                     all: self.clone(),
                     client,
+                    blocks: Arc::new(Semaphore::new(blocks)),
                     _connection: connection.pin(),
                 });
             }
         };
         Err(refusal::retryable(code, why, RETRY_MS))
+    }
+}
+
+impl Transfer {
+    /// Waits until the download may hold another block in memory.
+    ///
+    /// # Panics
+    /// Never: the semaphore is not closed.
+    pub async fn reserve_block(self: Arc<Self>) -> BlockPermit {
+        let permit = Arc::clone(&self.blocks).acquire_owned().await;
+        BlockPermit {
+            _permit: permit.expect("the semaphore is never closed"),
+            _transfer: self,
+        }
+    }
+}
+
+impl BlockPermit {
+    /// Returns `bytes`, which release this permit when their last copy is dropped.
+    #[must_use]
+    pub fn hold(self, bytes: Bytes) -> Bytes {
+        Bytes::from_owner(Block {
+            bytes,
+            _permit: self,
+        })
+    }
+}
+
+impl AsRef<[u8]> for Block {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
     }
 }
 

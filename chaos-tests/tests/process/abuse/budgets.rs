@@ -129,7 +129,7 @@ async fn one_user_cannot_occupy_a_port() -> Result<()> {
 }
 
 /// Returns the paths of the links for uploading and downloading a new file (XEP-0363).
-async fn links(owner: &mut XmppClient, bytes: usize) -> Result<(String, String)> {
+pub(super) async fn links(owner: &mut XmppClient, bytes: usize) -> Result<(String, String)> {
     let request = format!(
         "<iq type='get' id='slot' to='localhost'>\
          <request xmlns='urn:xmpp:http:upload:0' filename='a' size='{bytes}'/></iq>"
@@ -140,7 +140,7 @@ async fn links(owner: &mut XmppClient, bytes: usize) -> Result<(String, String)>
     paths.next().zip(paths.next()).context(slot.clone())
 }
 
-async fn upload(lab: &Lab, path: &str, bytes: usize) -> Result<()> {
+pub(super) async fn upload(lab: &Lab, path: &str, bytes: usize) -> Result<()> {
     let grpc = Grpc::connect(lab).await?;
     let response = grpc.http("PUT", path, vec![0; bytes].into()).await?;
     ensure!(response.status().is_success(), "{response:?}");

@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
@@ -24,9 +25,10 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use super::budgets::{links, upload};
 use super::requests::PROTOCOL;
 use super::wire::{self, Duplex, Grpc, exchange, frame, framed, websocket_frame};
-use super::{accounts, hello, people, send_texts, start};
+use super::{accounts, hello, log_in_xmpp, people, send_texts, start};
 use crate::strangers::PREFACE;
 
 /// The limits of `docs/SECURITY.md` for a hostile connection with at most one session, in KiB.
@@ -40,6 +42,10 @@ const LARGE_READS: &str = "unread lists of pictures";
 
 /// The average over all devices of a user that do not read their messages.
 const FURTHER_DEVICE_KIB_MAX: u64 = 2 << 10;
+
+/// The average over all sessions of a user that hold an incomplete frame, and over all of a user's
+/// unread downloads.
+const FURTHER_REQUEST_KIB_MAX: u64 = 512;
 
 /// Hostile connections per case, and the bytes that each tries to send.
 const CONNECTIONS: usize = 6;
@@ -484,6 +490,56 @@ async fn open_and_unread_calls_take_bounded_memory_for_every_method() -> Result<
         }
     }
     ensure!(excesses.is_empty(), "{excesses:#?}");
+    Ok(())
+}
+
+/// Method: one user opens nearly all of their sessions on one connection. Each gets the beginning
+/// of a frame of the largest size that the node accepts, or of a larger one.
+#[tokio::test]
+async fn incomplete_frames_in_many_sessions_take_bounded_memory() -> Result<()> {
+    const SESSIONS: usize = 60;
+    let mut excesses = Vec::new();
+    for frame_bytes in [190_000, 1_000_000] {
+        let mut probe = Probe::start().await?;
+        let device = people(&probe.lab, 0..1).await?.remove(0);
+        let grpc = Grpc::connect(&probe.lab).await?;
+        let incomplete = framed(&vec![0; frame_bytes]).slice(..frame_bytes);
+        probe.reset()?;
+        let mut held: Vec<Held> = Vec::new();
+        for _ in 0..SESSIONS {
+            let mut session = grpc.session(hello(&device, false)).await?;
+            session.outgoing.send_data(incomplete.clone(), false)?;
+            held.push(Box::new(session));
+        }
+        let case = format!("frames of {frame_bytes} bytes");
+        excesses.extend(probe.check(&case, held, FURTHER_REQUEST_KIB_MAX).await?);
+    }
+    ensure!(excesses.is_empty(), "{excesses:#?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn many_unread_downloads_take_bounded_memory() -> Result<()> {
+    const DOWNLOADS: usize = 60;
+    const FILE_BYTES: usize = 4 << 20;
+    let (lab, _phones) = start(Setup::nodes(1).shards(1)).await?;
+    let mut probe = Probe { lab, before_kib: 0 };
+    let lab = &probe.lab;
+    let mut owner = log_in_xmpp(lab, &people(lab, 0..1).await?[0]).await?;
+    let (put, get) = links(&mut owner, FILE_BYTES).await?;
+    upload(lab, &put, FILE_BYTES).await?;
+    let stream = wire::connect(lab, lab.cluster.node(1).client_address()).await?;
+    let grpc = Grpc::over(stream, 1).await?;
+    probe.reset()?;
+    let mut held: Vec<Held> = Vec::new();
+    for _ in 0..DOWNLOADS {
+        let response = grpc.http("GET", &get, Bytes::new()).await?;
+        ensure!(response.status().is_success(), "{response:?}");
+        held.push(Box::new(response));
+    }
+    let excess = probe.check("downloads", held, FURTHER_REQUEST_KIB_MAX);
+    let excess = excess.await?;
+    ensure!(excess.is_none(), "{excess:?}");
     Ok(())
 }
 
