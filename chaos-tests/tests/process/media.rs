@@ -325,7 +325,18 @@ async fn xmpp_clients_exchange_files() -> Result<()> {
     app.say("<presence/>").await?;
     let path = |url: &str| url.splitn(4, '/').nth(3).map(|path| format!("/{path}"));
 
-    let ask = "<iq type='get' id='slot' to='localhost'><request xmlns='urn:xmpp:http:upload:0' \
+    let disco = |to: &str, what: &str| {
+        format!(
+            "<iq type='get' id='{what}' to='{to}'><query xmlns='http://jabber.org/protocol/disco#{what}'/></iq>"
+        )
+    };
+    app.say(&disco("localhost", "items")).await?;
+    app.until("jid='upload.localhost'").await?;
+    app.say(&disco("upload.localhost", "info")).await?;
+    let service = app.until("max-file-size").await?;
+    ensure!(service.contains("category='store'"), "{service}");
+
+    let ask = "<iq type='get' id='slot' to='upload.localhost'><request xmlns='urn:xmpp:http:upload:0' \
                filename='caf&#xe9; 1.png' size='5' content-type='image/png'/></iq>";
     app.say(ask).await?;
     let slot = app.until("</slot>").await?;
@@ -338,7 +349,7 @@ async fn xmpp_clients_exchange_files() -> Result<()> {
     };
     let link = get;
     let (put, get) = (path(put).context("a URL")?, path(get).context("a URL")?);
-    ensure!(get.ends_with("/caf__1.png"), "{get}");
+    ensure!(get.ends_with("/caf%C3%A9%201.png"), "{get}");
     for (head, body, expected) in [
         (format!("GET {get} HTTP/1.1"), &b""[..], 404),
         (format!("PUT {get} HTTP/1.1"), b"hello", 404),

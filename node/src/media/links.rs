@@ -2,6 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use roost_proto::v1::{Code, Error};
 use subtle::ConstantTimeEq as _;
 
@@ -16,6 +17,9 @@ const UPLOAD_LINK_MS: u64 = 3_600_000;
 const PROOF_BYTES: usize = 18;
 /// Letters of a file's name in a link.
 const NAME_MAX: usize = 64;
+
+/// Bytes that are percent-encoded in a file's name.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 
 /// What a link allows whoever has it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,15 +41,7 @@ impl Media {
         };
         let until_ms = (self.context().wall)().saturating_add(valid_ms);
         let proof = self.proof(owner, id, purpose, until_ms);
-        let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
-        let name: String = name
-            .chars()
-            .rev()
-            .take(NAME_MAX)
-            .map(|letter| if is_plain(letter) { letter } else { '_' })
-            .collect();
-        let name: String = name.chars().rev().collect();
-        let name = if name.is_empty() { "file" } else { &name };
+        let name = path_segment(name);
         format!("/files/{owner}/{id}/{until_ms}/{proof}/{name}")
     }
 
@@ -75,5 +71,39 @@ impl Media {
         let by = self.cluster_for(owner);
         let file = self.find(&by, by.user.as_str(), id).await?;
         Ok((file, by))
+    }
+}
+
+/// Returns the end of a file's name for a URL. Characters that could change the path, or reorder
+/// the displayed name, become `_`.
+fn path_segment(name: &str) -> String {
+    let is_safe = |letter: char| {
+        let is_format = matches!(letter, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}');
+        !(is_format || letter.is_control() || "/\\%".contains(letter))
+    };
+    let end = name
+        .chars()
+        .skip(name.chars().count().saturating_sub(NAME_MAX));
+    let name: String = end.map(|it| if is_safe(it) { it } else { '_' }).collect();
+    match name.trim_matches('.') {
+        "" => "file".to_owned(),
+        _ => utf8_percent_encode(&name, ESCAPED).to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_keeps_its_script_and_stays_one_segment() {
+        for (name, segment) in [
+            ("Да 1.pdf", "%D0%94%D0%B0%201.pdf"),
+            ("../a%2fb", ".._a_2fb"),
+            ("..", "file"),
+            ("a\u{202e}fdp.exe", "a_fdp.exe"),
+        ] {
+            assert_eq!(path_segment(name), segment);
+        }
     }
 }

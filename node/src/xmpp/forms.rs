@@ -9,9 +9,14 @@ pub(super) fn form<'a>(
     fields: impl IntoIterator<Item = (&'static str, &'a str)>,
 ) -> Element {
     let fields = fields.into_iter().map(|(name, value)| {
-        Element::new(ns::FORMS, "field")
+        let field = Element::new(ns::FORMS, "field")
             .with("var", name)
-            .holding(Element::new(ns::FORMS, "value").saying(value))
+            .holding(Element::new(ns::FORMS, "value").saying(value));
+        // Clients ignore a form whose type is not hidden (XEP-0068, section 4.3).
+        match name {
+            "FORM_TYPE" => field.with("type", "hidden"),
+            _ => field,
+        }
     });
     Element::new(ns::FORMS, "x")
         .with("type", kind)

@@ -41,8 +41,10 @@ const PUBSUB_FEATURES: [&str; 13] = [
 /// Whom a question is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Asks<'a> {
-    /// The server itself, whose groups have this domain.
-    Server(&'a str),
+    /// The server itself, whose services have these domains.
+    Server(&'a [String]),
+    /// The upload service, which takes files of up to this many bytes.
+    Uploads(u64),
     /// The service that holds the groups.
     Rooms,
     /// The group with this address.
@@ -94,6 +96,17 @@ pub(super) fn read(question: &Element, kind: &str, whom: Asks<'_>, own: &str) ->
                 _ => None,
             };
         }
+        Asks::Uploads(bytes_max) => {
+            return match (kind, namespace) {
+                ("get", ns::DISCO_INFO) => {
+                    Some(Question::Answer(Some(uploads::service(bytes_max))))
+                }
+                ("get", ns::UPLOAD) => {
+                    Some(Question::Cluster(ClusterQuestion::Slot(question.clone())))
+                }
+                _ => None,
+            };
+        }
         Asks::Server(_) | Asks::Account | Asks::Other(_) => {}
     }
     let publisher = match whom {
@@ -125,12 +138,13 @@ pub(super) fn read(question: &Element, kind: &str, whom: Asks<'_>, own: &str) ->
             of_topic(TopicQuestion::Topics(own.to_owned()))
         }
         ("get", ns::DISCO_ITEMS, "query") => {
-            let service = match whom {
-                Asks::Server(rooms) => {
-                    Some(Element::new(ns::DISCO_ITEMS, "item").with("jid", rooms))
-                }
-                _ => None,
+            let services = match whom {
+                Asks::Server(domains) => domains,
+                _ => &[],
             };
+            let item =
+                |domain: &String| Element::new(ns::DISCO_ITEMS, "item").with("jid", &**domain);
+            let service = services.iter().map(item);
             let items = Element::new(ns::DISCO_ITEMS, "query");
             Question::Answer(Some(items.holding_all(service)))
         }
@@ -185,8 +199,7 @@ fn about(whom: Asks<'_>) -> Element {
     let about = Element::new(ns::DISCO_INFO, "query");
     if let Asks::Server(_) = whom {
         let server = identity("server", "im").with("name", "Roost");
-        let uploads = feature(ns::UPLOAD.to_owned());
-        return about.holding(server).holding_all(known).holding(uploads);
+        return about.holding(server).holding_all(known);
     }
     let published = PUBSUB_FEATURES.into_iter();
     let published = published.map(|name| feature(format!("{}#{name}", ns::PUBSUB)));

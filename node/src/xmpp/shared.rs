@@ -56,6 +56,11 @@ impl Xmpp {
         format!("{GROUPS}{}", self.domain())
     }
 
+    /// Returns the domain of the upload service.
+    pub(super) fn uploads(&self) -> String {
+        format!("upload.{}", self.domain())
+    }
+
     /// The address of a member in a group.
     pub(super) fn occupant(&self, group: &str, user: &str) -> String {
         format!("{}/{}", self.address(group), nickname(user))

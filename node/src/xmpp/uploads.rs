@@ -3,6 +3,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use percent_encoding::percent_decode_str;
 use prost::Message as _;
 use roost_client::Kind;
 use roost_proto::v1::{Envelope, File, Stanza};
@@ -10,10 +11,23 @@ use roost_proto::v1::{Envelope, File, Stanza};
 use super::messages::Outgoing;
 use super::shared::{Failure, Xmpp, failure};
 use super::xml::Element;
-use super::{harmless, ns};
+use super::{forms, harmless, ns};
 use crate::accounts::Identity;
 use crate::media::{NewFile, Purpose};
 use crate::types::UserId;
+
+/// Returns the description of the upload service (XEP-0363, section 3).
+pub(super) fn service(bytes_max: u64) -> Element {
+    let identity = Element::new(ns::DISCO_INFO, "identity")
+        .with("category", "store")
+        .with("type", "file");
+    let bytes_max = bytes_max.to_string();
+    let limits = [("FORM_TYPE", ns::UPLOAD), ("max-file-size", &bytes_max)];
+    Element::new(ns::DISCO_INFO, "query")
+        .holding(identity)
+        .holding(Element::new(ns::DISCO_INFO, "feature").with("var", ns::UPLOAD))
+        .holding(forms::form("result", limits))
+}
 
 /// Names a place for a new file.
 pub(super) async fn slot(
@@ -99,7 +113,7 @@ async fn share(
     let text = message.child(ns::CLIENT, "body").map(Element::text);
     Some(File {
         id: id.to_owned(),
-        name: name.to_owned(),
+        name: percent_decode_str(name).decode_utf8_lossy().into_owned(),
         r#type: file.row.r#type,
         size: file.row.size,
         digest: file.row.digest,

@@ -47,9 +47,13 @@ impl Stream {
             return self.handle(async { Outcome::Done });
         }
         let (own, full) = (&*self.received.own, &*self.received.full);
-        let rooms = self.xmpp.rooms();
+        let services = [self.xmpp.rooms(), self.xmpp.uploads()];
+        let [rooms, uploads] = &services;
         let whom = match iq.attribute("to") {
-            Some(to) if to == self.xmpp.domain() => Asks::Server(&rooms),
+            Some(to) if to == self.xmpp.domain() => Asks::Server(&services),
+            Some(to) if to == uploads => {
+                Asks::Uploads(self.xmpp.gate.context.settings().media.file_bytes_max)
+            }
             Some(to) if to == rooms => Asks::Rooms,
             Some(to) if self.room(to).is_some() => Asks::Room(to),
             Some(to) if to != own && to != full => Asks::Other(to),
