@@ -109,8 +109,9 @@ await named(bobs, 'Ann');
 // Ann adds Bob to her contacts, and Bob approves.
 async function agree(window) {
   for (const button of ['converse-contact-approval-alert .btn-success', '.modal.show .converse-form [type="submit"]']) {
-    await window.waitForSelector(button, PATIENCE);
-    await window.$eval(button, (button) => button.click());
+    // In one step, because Converse may replace the button at any time.
+    const click = (button) => [document.querySelector(button)].some((found) => found && (found.click(), true));
+    await window.waitForFunction(click, { ...PATIENCE, polling: 100 }, button);
   }
 }
 const seesOnline = (window, phone) =>
