@@ -126,7 +126,7 @@ impl Accounts {
             code: code.to_owned(),
             device_name: name.to_owned(),
             key: key.clone(),
-            server_key: Bytes::new(),
+            ..LinkDeviceRequest::default()
         };
         let call = async |mut client: Stub| client.link_device(request.clone()).await;
         self.answer(call).await

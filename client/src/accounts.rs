@@ -126,7 +126,7 @@ impl Accounts {
             code: code.to_owned(),
             device_name: device.device_name().to_owned(),
             key: device.key(),
-            server_key: Bytes::new(),
+            ..LinkDeviceRequest::default()
         };
         let call = async |mut client: Stub, request| client.link_device(request).await;
         Ok(self.calls.call(Stub::new, request, call).await?)

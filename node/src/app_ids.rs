@@ -3,19 +3,26 @@
 //! An id gets a prefix, so it is never that of a phone number or a service, and a reversible encoding into the alphabet of
 //! [`UserId`]. Small letters, digits, `.` and `-` stay. A capital letter becomes `_` and the small letter. Any other byte of ASCII
 //! becomes `_` and two hexadecimal digits, and any other byte of UTF-8 `__` and two digits.
+//!
+//! An id whose encoding is too long becomes `_9` and the first 40 hexadecimal digits of its SHA-256
+//! instead. No encoding begins like that.
 
 use std::fmt::Write as _;
+
+use sha2::{Digest as _, Sha256};
 
 use crate::types::{APP_GROUP, APP_USER, UserId};
 
 /// How programs write the ids of the app, and how Roost does.
 const PREFIXES: [(&str, &str); 2] = [("user:", APP_USER), ("group:", APP_GROUP)];
 
+/// Maximum bytes of an id of the app, as of `sub` in OpenID Connect Core 1.0, section 2.
+const ID_BYTES_MAX: usize = 255;
+
 /// An id of the app that Roost cannot use.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 #[error(
-    "an id of the app has 1 to 59 characters, that of a group 54; a capital letter counts twice, and other signs than . and - at least \
-     three times. An address is user:ID, group:ID, a phone number or the name of a service"
+    "an address is user:ID or group:ID with 1 to 255 bytes of the app's own id, a phone number, or the name of a service"
 )]
 pub struct Unfit;
 
@@ -71,8 +78,12 @@ fn encode(prefix: &str, id: &str) -> Result<UserId, Unfit> {
         };
         written.expect("a string takes any text");
     }
-    let user = UserId::parse(&text).ok().filter(|_| !id.is_empty());
-    user.ok_or(Unfit)
+    if !(1..=ID_BYTES_MAX).contains(&id.len()) {
+        return Err(Unfit);
+    }
+    let hashed = || format!("{prefix}_9{:.40x}", Sha256::digest(id));
+    let user = UserId::parse(&text).or_else(|_| UserId::parse(&hashed()));
+    user.map_err(|_| Unfit)
 }
 
 fn decode(text: &str) -> Option<String> {
@@ -113,7 +124,10 @@ mod tests {
             assert_eq!(address(wanted), written);
         }
         assert!(user(&"Q".repeat(29)).is_ok() && user(&"q".repeat(59)).is_ok());
-        for unfit in ["", &"Q".repeat(30), &"q".repeat(60)] {
+        let long = user(&"Q".repeat(30)).map(|it| it.to_string());
+        let hashed = "user._90a3c89d16d0fc995af32a183c4dd79a575d88714";
+        assert_eq!((long.as_deref(), &*address(hashed)), (Ok(hashed), hashed));
+        for unfit in ["", &"q".repeat(256)] {
             assert_eq!(user(unfit), Err(Unfit));
         }
     }

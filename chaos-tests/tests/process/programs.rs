@@ -37,10 +37,20 @@ impl Backend {
 
     /// A token that expires in so many seconds.
     pub(crate) fn token(&self, algorithm: &str, user: &str, life_seconds: i64) -> String {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH);
-        let exp = now.unwrap_or_default().as_secs().cast_signed() + life_seconds;
         let jti = rand::random::<u32>().to_string();
+        let exp = now_seconds() + life_seconds;
         let claims = json!({"sub": user, "aud": "roost", "exp": exp, "jti": jti, "name": "Ann"});
+        self.sign(algorithm, claims)
+    }
+
+    /// Returns a token as identity providers issue it, so many seconds ago. It lives for an hour.
+    pub(crate) fn provider_token(&self, user: &str, age_seconds: i64) -> String {
+        let iat = now_seconds() - age_seconds;
+        let claims = json!({"sub": user, "aud": "roost", "iat": iat, "exp": iat + 3_600});
+        self.sign("EdDSA", claims)
+    }
+
+    fn sign(&self, algorithm: &str, claims: Value) -> String {
         let parts = [json!({"alg": algorithm}), claims];
         let signed = parts.map(|it| URL_SAFE_NO_PAD.encode(it.to_string()));
         let signed = signed.join(".");
@@ -50,6 +60,11 @@ impl Backend {
         };
         format!("{signed}.{signature}")
     }
+}
+
+fn now_seconds() -> i64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    now.unwrap_or_default().as_secs().cast_signed()
 }
 
 /// Calls the HTTP API with the token of a service.

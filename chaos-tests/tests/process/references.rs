@@ -72,7 +72,7 @@ async fn send(
     answer.place.with_context(|| format!("{answer:?}"))
 }
 
-fn about(relation: Relation, author: &str, place: Cursor) -> SendOptions {
+pub(crate) fn about(relation: Relation, author: &str, place: Cursor) -> SendOptions {
     let about = Reference {
         relation: relation.into(),
         author: author.to_owned(),

@@ -1,5 +1,6 @@
 //! An app's users log in with its tokens, and its programs write and answer, as `docs/APPS.md` says.
 
+use std::collections::HashMap;
 use std::ops::Range;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -9,11 +10,12 @@ use roost_chaos_tests::lab::{Lab, Setup, until, within};
 use roost_client::wire::accounts::TokenLoginRequest;
 use roost_client::wire::accounts::accounts_client::AccountsClient;
 use roost_client::{Answer, AttachOptions, Client, Credentials, Incoming, SendOptions, Status};
-use roost_proto::v1::Code;
+use roost_proto::v1::{Code, Relation};
 use serde_json::{Value, json};
 
 use crate::examples::project;
 use crate::programs::{Api, BOT_FILE, Backend, Bot, Call, Webhook};
+use crate::references::about;
 use crate::{ANN, BOB, LIMIT};
 
 const HERE: &str = "http://127.0.0.1";
@@ -122,6 +124,7 @@ async fn a_token_of_the_app_adds_one_device() -> Result<()> {
         backend.token("EdDSA", ID, -1),
         backend.token("EdDSA", ID, 3_600),
         backend.token("none", ID, 600),
+        backend.provider_token(ID, 601),
         other.token("EdDSA", ID, 600),
     ] {
         let code = log_in(&lab, 1, &refused, 1).await?.err();
@@ -137,6 +140,12 @@ async fn a_token_of_the_app_adds_one_device() -> Result<()> {
 
     let named_as_service = log_in(&lab, 3, &backend.token("EdDSA", "shop", 600), 1).await?;
     ensure!(named_as_service.is_ok_and(|it| it.user == "user.shop"));
+
+    let long_id = "AAAAAAAAAAAAAAAAAAAAAIkzqFVrSaSaFHy782bbtaQ";
+    let of_provider = backend.provider_token(long_id, 300);
+    ensure!(log_in(&lab, 1, &of_provider, 1).await?.is_ok());
+    ensure!(log_in(&lab, 2, &of_provider, 2).await?.err() == Some(Code::Forbidden));
+    account(&lab, &format!("remove user:{long_id}"), cli::OK).await?;
 
     other.publish(&keys)?;
     let with_new_key = log_in(&lab, 2, &other.token("EdDSA", ID, 600), 2).await?;
@@ -175,6 +184,8 @@ async fn a_service_does_what_its_token_allows() -> Result<()> {
         Api(&lab, wrong).call(1, SEND, order.clone(), 401).await?;
     }
 
+    let empty = json!({"id": "empty", "to": "user:42", "text": ""});
+    sender.call(1, SEND, empty, 400).await?;
     sender.call(1, SEND, order.clone(), 404).await?;
     manager.call(2, "PUT users/42", json!({}), 200).await?;
     for k in 1..=3 {
@@ -196,7 +207,10 @@ async fn a_service_does_what_its_token_allows() -> Result<()> {
     }
     ensure!(replacement.call(1, SEND, order, 200).await?["status"] == "read");
 
-    manager.call(3, "PUT groups/team", team, 200).await?;
+    ensure!(manager.call(3, "PUT groups/team", team, 200).await?["not_added"] == json!([]));
+    let unknown = json!({"add": ["user:42", "user:43"]});
+    let answer = manager.call(1, "PUT groups/team", unknown, 200).await?;
+    ensure!(answer["not_added"] == json!(["user:43"]), "{answer}");
     let news = json!({"id": "1", "to": "group:team", "text": "Hello, team"});
     replacement.call(1, SEND, news.clone(), 200).await?;
     ensure!(receive(&client).await?.0 == "Hello, team");
@@ -208,19 +222,21 @@ async fn a_service_does_what_its_token_allows() -> Result<()> {
     pass(lab, &tokens.each_ref().map(String::as_str)).await
 }
 
-/// The messages that a webhook has got, each once.
+/// The messages that a webhook has got, each once, by chat.
 #[derive(Default)]
-struct Seen(Vec<Value>);
+struct Seen(HashMap<String, Vec<Value>>);
 
 impl Seen {
     /// Takes the next call. It may begin with messages that came before, with the same ids and in the same order.
     async fn next(&mut self, webhook: &Webhook) -> Result<Call> {
         let call = webhook.next().await?;
-        let first = self.0.iter().position(|it| *it == call.messages[0]);
-        for (at, message) in (first.unwrap_or(self.0.len())..).zip(&call.messages) {
-            match self.0.get(at) {
+        let chat = call.messages[0]["chat"].as_str().context("no chat")?;
+        let seen = self.0.entry(chat.to_owned()).or_default();
+        let first = seen.iter().position(|it| *it == call.messages[0]);
+        for (at, message) in (first.unwrap_or(seen.len())..).zip(&call.messages) {
+            match seen.get(at) {
                 Some(before) => ensure!(before == message, "{message}, and before {before}"),
-                None => self.0.push(message.clone()),
+                None => seen.push(message.clone()),
             }
         }
         Ok(call)
@@ -264,8 +280,12 @@ async fn the_bot_answers_everything_once_while_nodes_and_programs_die() -> Resul
         let call = seen.next(&webhook).await?;
         let (answer, leader) = (bot.ask(&call.request).await?, lab.leader_of("bot").await?);
         if is_answered {
+            let chat = call.messages[0]["chat"]
+                .as_str()
+                .context("no chat")?
+                .to_owned();
             call.answer("200 OK", &answer).await;
-            let has_reply = async || Ok((lab.queued_entries(ANN).await? > 0).then_some(()));
+            let has_reply = async || Ok((lab.queued_entries(&chat).await? > 0).then_some(()));
             until(LIMIT, "the first reply", has_reply).await?;
         }
         lab.kill(leader).await?;
@@ -286,7 +306,7 @@ async fn the_bot_answers_everything_once_while_nodes_and_programs_die() -> Resul
     }
 
     for (user, client) in &people {
-        let own = seen.0.iter().filter(|it| it["from"] == *user);
+        let own = seen.0[*user].iter();
         let texts: Vec<_> = own.map(|it| it["text"].clone()).collect();
         let numbers: Vec<_> = (0..ALL).map(|number| number.to_string()).collect();
         ensure!(texts == numbers, "{texts:?}");
@@ -317,6 +337,67 @@ async fn a_call_after_a_failure_has_fewer_messages() -> Result<()> {
     }
     within(LIMIT, "the last tick", ann.wait_status(&last, Status::Read)).await??;
     lab.wait_queued("bot", 0).await?;
+    lab.pass().await
+}
+
+/// Method: the program never answers Ann's first call, and more than a session's usual window of her
+/// messages wait ahead of Bob's.
+#[tokio::test]
+async fn a_stuck_chat_holds_up_no_other_chat_of_a_webhook() -> Result<()> {
+    let lab = Lab::start(Setup::nodes(1).toml(ALLOWS_HERE)).await?;
+    let webhook = Webhook::open().await?;
+    hook(&lab, "bot", &webhook.url(HERE)?).await?;
+    let ann = listen(&lab, &lab.add_device(ANN, "phone").await?)?;
+    let bob = listen(&lab, &lab.add_device(BOB, "phone").await?)?;
+    count(&ann, "bot", 0..4_000).await?;
+    count(&bob, "bot", 0..1).await?;
+    let mut stuck = Vec::new();
+    let call = loop {
+        let call = webhook.next().await?;
+        if call.messages[0]["chat"] == BOB {
+            break call;
+        }
+        stuck.push(call);
+        ensure!(stuck.len() < 5, "only Ann's messages come");
+    };
+    let reply = json!({"replies": [{"message": call.messages[0]["id"], "text": "Hello"}]});
+    call.answer("200 OK", &reply.to_string()).await;
+    ensure!(receive(&bob).await?.0 == "Hello");
+    ensure!(lab.queued_entries("bot").await? == 4_001);
+    lab.pass().await
+}
+
+#[tokio::test]
+async fn edits_reactions_and_deletions_name_their_message() -> Result<()> {
+    let lab = Lab::start(Setup::nodes(1).toml(ALLOWS_HERE)).await?;
+    let webhook = Webhook::open().await?;
+    hook(&lab, "bot", &webhook.url(HERE)?).await?;
+    let ann = lab.add_device(ANN, "phone").await?;
+    let anns = roost_client::Accounts::new(lab.cluster.client_urls())?.login(&ann)?;
+    let group = anns.create_group("Team", vec!["bot".into()]).await?.group;
+    let ann = listen(&lab, &ann)?;
+    let next = async || {
+        let call = webhook.next().await?;
+        let message = call.messages[0].clone();
+        call.answer("200 OK", "").await;
+        anyhow::Ok(message)
+    };
+    for to in ["bot", &group] {
+        let place = count(&ann, to, 0..1).await?.place.context("no place")?;
+        let original = next().await?;
+        for relation in [Relation::Edit, Relation::Reaction, Relation::Deletion] {
+            let body = if relation == Relation::Deletion {
+                ""
+            } else {
+                "x"
+            };
+            ann.send(to, body, about(relation, ANN, place))
+                .await?
+                .await?;
+            let message = next().await?;
+            ensure!(message["relates_to"]["id"] == original["id"], "{message}");
+        }
+    }
     lab.pass().await
 }
 

@@ -36,7 +36,7 @@ impl Accounts {
         check_device_name(&request.device_name).map_err(invalid)?;
         let key = DeviceKey::parse(&request.key).map_err(invalid)?;
         let claims = self.claims(&request.token).await?;
-        check_times(&claims, (self.router.context.wall)())?;
+        let expires_ms = login_deadline(&claims, (self.router.context.wall)())?;
         let user = app_ids::user(&claims.subject).map_err(invalid)?;
         let command = command::Command::AddAppUser(AddAppUser {
             user: user.to_string(),
@@ -45,7 +45,7 @@ impl Accounts {
                 name: request.device_name,
                 key_hash: key.hash().as_bytes().to_vec().into(),
                 token_hash: claims.hash.as_bytes().to_vec().into(),
-                expires_ms: claims.expires_ms,
+                expires_ms,
             }),
         });
         let added = self.add(Caller::User(user.clone()), &user, command).await?;
@@ -119,17 +119,21 @@ impl Accounts {
     }
 }
 
-/// The shard checks the end of the token's life again, by its own time.
-fn check_times(claims: &Claims, now_ms: u64) -> Result<(), Error> {
-    check_expiry(claims.expires_ms, now_ms)?;
-    let issued_ms = claims.issued_ms.unwrap_or(claims.expires_ms);
-    if claims.expires_ms.saturating_sub(issued_ms) > TOKEN_LIFE_MAX_MS {
-        return Err(unauthenticated("the token lives for more than 10 minutes"));
-    }
-    if claims.begins_ms > now_ms + EARLY_MS {
+/// Returns until when a token may add a device: 10 minutes after it was issued, at the latest. The
+/// shard checks this again by its own time, and remembers the token for that long.
+fn login_deadline(claims: &Claims, now_ms: u64) -> Result<u64, Error> {
+    let issued_ms = claims.issued_ms;
+    if claims.begins_ms.max(issued_ms.unwrap_or(0)) > now_ms + EARLY_MS {
         return Err(unauthenticated("the token is not valid yet"));
     }
-    Ok(())
+    let fresh_until_ms = issued_ms.map_or(u64::MAX, |ms| ms + TOKEN_LIFE_MAX_MS);
+    if fresh_until_ms <= now_ms && now_ms < claims.expires_ms {
+        let why = "the token was issued more than 10 minutes ago; refresh it";
+        return Err(unauthenticated(why));
+    }
+    let deadline_ms = claims.expires_ms.min(fresh_until_ms);
+    check_expiry(deadline_ms, now_ms)?;
+    Ok(deadline_ms)
 }
 
 /// A name of the app as profiles can have it. A name that is too long is cut, because it must not keep its user out.
@@ -149,7 +153,7 @@ mod tests {
     use crate::auth::Hash;
 
     #[test]
-    fn a_token_lives_for_ten_minutes_at_most() {
+    fn a_token_logs_in_for_ten_minutes_at_most() {
         let is_valid = |issued: Option<u64>, begins: u64, expires: u64| {
             let claims = Claims {
                 subject: "42".to_owned(),
@@ -159,12 +163,15 @@ mod tests {
                 expires_ms: expires * 1000,
                 hash: Hash::of(b""),
             };
-            check_times(&claims, 10_000 * 1000).is_ok()
+            login_deadline(&claims, 10_000 * 1000).is_ok()
         };
         assert!(is_valid(Some(9_500), 9_500, 10_100));
         assert!(is_valid(Some(10_030), 10_030, 10_630), "a clock is ahead");
         assert!(!is_valid(Some(9_400), 0, 10_000), "it has expired");
         assert!(!is_valid(Some(7_000), 0, 10_100), "the end of a long life");
+        assert!(is_valid(Some(9_401), 0, 99_000), "a long life has begun");
+        assert!(!is_valid(Some(9_400), 0, 99_000));
+        assert!(!is_valid(Some(10_100), 0, 99_000), "issued in the future");
         assert!(!is_valid(None, 0, 11_000));
         assert!(!is_valid(None, 10_100, 10_200));
     }

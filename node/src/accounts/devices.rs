@@ -14,7 +14,7 @@ use roost_proto::storage::{
 };
 use roost_proto::v1::{Code, Error};
 
-use super::{Accounts, Identity, draw_text, invalid, unexpected};
+use super::{Accounts, Identity, draw_text, invalid, signals, unexpected};
 use crate::auth::{Hash, PasswordKeys};
 use crate::limiter::Caller;
 use crate::push;
@@ -152,7 +152,7 @@ impl Accounts {
         self.change(by, command).await
     }
 
-    /// Blocks another user, or ends the block.
+    /// Blocks another user, who then sees this user offline, or ends the block.
     ///
     /// # Errors
     /// `INVALID`, and refusals of the shard.
@@ -168,7 +168,13 @@ impl Accounts {
             peer: peer.to_string(),
             blocked: request.blocked,
         });
-        self.change(by, command).await
+        self.change(by, command).await?;
+        if request.blocked {
+            let devices = self.read(by).await?.devices;
+            let devices = devices.iter().map(|device| device.device);
+            signals::appear_offline(&self.router, by, devices.collect(), &peer).await;
+        }
+        Ok(())
     }
 
     /// The users that the account has blocked.

@@ -1,5 +1,8 @@
 //! Groups: what a user may read and change about them. Messages to a group take the way of all messages.
 
+use std::collections::HashMap;
+use std::time::Duration;
+
 use roost_client::clean_name;
 use roost_proto::accounts::{
     ChangeGroupRequest, CreateGroupRequest, GetGroupTicksRequest, Group, GroupInvite, GroupList,
@@ -12,6 +15,7 @@ use roost_proto::v1::{Code, Error};
 
 use super::contacts::check_picture;
 use super::{Accounts, Identity, draw_text, invalid, unexpected};
+use crate::limiter::Caller;
 use crate::router::refusal;
 use crate::shard::NAMES_MAX;
 use crate::types::UserId;
@@ -21,6 +25,9 @@ const INVITE_LETTERS: usize = 26;
 
 /// Bytes of a group's name.
 const NAME_BYTES_MAX: usize = 128;
+
+/// Pauses between the checks whether the shards of new members have responded: 5 s in all.
+const JOIN_POLLS_MS: [u64; 8] = [20, 40, 80, 160, 300, 700, 1_200, 2_500];
 
 impl Accounts {
     /// Creates a group, or finds the one that an earlier attempt has created.
@@ -110,16 +117,19 @@ impl Accounts {
     }
 
     /// Changes a group of the app for one of its services, and creates the group if there is none.
+    /// Returns the users of `edit.add` who have not become members.
     ///
     /// # Errors
     /// `INVALID`, `NOT_FOUND` if a new group would have no member, `QUEUE_FULL` for too many members.
+    /// `UNAVAILABLE` if the shard of a new member does not respond in time.
     pub async fn manage_group(
         &self,
         by: &Identity,
         group: &UserId,
         edit: GroupEdit,
-    ) -> Result<(), Error> {
+    ) -> Result<Vec<String>, Error> {
         check_names(edit.add.len() + edit.remove.len())?;
+        let added = edit.add.clone();
         let edit = GroupEdit {
             name: checked_name(&edit.name)?,
             ..edit
@@ -131,7 +141,38 @@ impl Accounts {
                 "there is no such group; a new one needs a member",
             ),
             _ => error,
-        })
+        })?;
+        self.not_joined(group, added).await
+    }
+
+    /// Waits until the shard of each user has decided, and returns those who are no members.
+    async fn not_joined(
+        &self,
+        group: &UserId,
+        mut users: Vec<String>,
+    ) -> Result<Vec<String>, Error> {
+        if users.is_empty() {
+            return Ok(users);
+        }
+        for pause_ms in JOIN_POLLS_MS {
+            tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+            let request = shard_request::Request::ReadGroup(ReadGroup {
+                group: group.to_string(),
+                by: String::new(),
+            });
+            let response = self.ask(Caller::Trusted, group, request).await?;
+            let shard_response::Response::Group(Group { members, .. }) = response else {
+                return Err(unexpected());
+            };
+            let members = members.into_iter().map(|it| (it.user, it.is_invited));
+            let is_invited: HashMap<_, _> = members.collect();
+            if users.iter().all(|user| is_invited.get(user) != Some(&true)) {
+                users.retain(|user| !is_invited.contains_key(user));
+                return Ok(users);
+            }
+        }
+        let why = "the shard of a new member has not responded yet";
+        Err(refusal::retryable(Code::Unavailable, why, 0))
     }
 
     async fn act(&self, by: &Identity, group: &UserId, action: Action) -> Result<(), Error> {

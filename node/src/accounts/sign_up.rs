@@ -77,7 +77,7 @@ impl Accounts {
                 command::Command::Register(command),
             )
             .await?;
-        Ok(registration(added))
+        Ok(registration(&user, added))
     }
 
     /// Adds a device to the account whose other device shows this code.
@@ -89,11 +89,14 @@ impl Accounts {
         connection: &Connection,
         request: LinkDeviceRequest,
     ) -> Result<Registration, Error> {
-        let user = UserId::parse(&request.user).map_err(invalid)?;
+        let country = phone::country(&request.country)?;
+        let number = country.and_then(|_| phone::parse(&request.user, country));
+        let user = number.map_or_else(|| UserId::parse(&request.user), Ok);
+        let user = user.map_err(invalid)?;
         let key_hash = new_device(&request.device_name, &request.key, &request.server_key)?;
         let code = plain(&request.code);
         let command = command::Command::AddDevice(AddDevice {
-            user: request.user,
+            user: user.to_string(),
             name: request.device_name,
             key_hash,
             server_key: request.server_key,
@@ -105,7 +108,7 @@ impl Accounts {
             ..AddDevice::default()
         });
         let added = self.add(self.network(connection), &user, command).await?;
-        Ok(registration(added))
+        Ok(registration(&user, added))
     }
 }
 
@@ -159,8 +162,9 @@ fn plain(code: &str) -> String {
     letters.map(|letter| letter.to_ascii_uppercase()).collect()
 }
 
-fn registration(added: DeviceOutcome) -> Registration {
+fn registration(user: &UserId, added: DeviceOutcome) -> Registration {
     Registration {
+        user: user.to_string(),
         device: added.device,
         incarnation: added.incarnation,
     }

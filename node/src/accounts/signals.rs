@@ -102,6 +102,19 @@ impl Audience {
     }
 }
 
+/// Tells `to` that these devices of the user are offline.
+pub(super) async fn appear_offline(router: &Router, by: &Identity, devices: Vec<u32>, to: &UserId) {
+    let offline = async |device| {
+        let by = Identity {
+            device,
+            ..by.clone()
+        };
+        let said = signal::Signal::Presence(Presence::default());
+        send(router, request(&by, to.to_string(), Some(said), false)).await;
+    };
+    futures::future::join_all(devices.into_iter().map(offline)).await;
+}
+
 /// A signal of this device. With `asks`, the recipient answers with the own presence.
 pub(crate) fn request(
     by: &Identity,

@@ -131,7 +131,8 @@ async fn a_code_may_be_typed_in_groups() {
     let code = accounts.create_link_code(&ann()).await.unwrap().code;
     let typed = format!("{} {}-{}", &code[..4], &code[4..8], &code[8..]).to_lowercase();
     let request = LinkDeviceRequest {
-        user: ANN.to_owned(),
+        user: ANN.replace("+49", "0"),
+        country: "DE".to_owned(),
         code: typed,
         device_name: "laptop".to_owned(),
         key: vec![7; 32].into(),

@@ -1,14 +1,12 @@
-//! Checks JSON Web Tokens (RFC 7519) with the public keys of a JSON Web Key Set (RFC 7517): EdDSA, ES256 and RS256.
+//! Checks JSON Web Tokens (RFC 7519) with the public keys of a JSON Web Key Set (RFC 7517).
+//! The algorithms are those of RFC 7518, section 3.1, with public keys, except ES512; and EdDSA.
 //!
 //! The kind of the key decides the algorithm, never the token alone, and keys that a token names or brings are not used (RFC 8725,
 //! sections 3.1 and 3.10). The caller checks the times. No error contains a part of the token.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use ring::signature::{
-    ECDSA_P256_SHA256_FIXED, ED25519, RSA_PKCS1_2048_8192_SHA256, RsaPublicKeyComponents,
-    UnparsedPublicKey,
-};
+use ring::signature::{self, RsaParameters, RsaPublicKeyComponents, UnparsedPublicKey};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -16,7 +14,7 @@ use serde_json::Value;
 use super::Hash;
 
 /// Bytes of a token of the app. A longer one gets `UNAUTHENTICATED`.
-const TOKEN_BYTES_MAX: usize = 8 * 1024;
+const TOKEN_BYTES_MAX: usize = 16 * 1024;
 
 /// Keys of a set that are used. A token without a key id is checked with each of them.
 const KEYS_MAX: usize = 16;
@@ -28,7 +26,7 @@ pub enum Error {
     #[error("this is no JSON Web Token with the claims `sub` and `exp`")]
     Malformed,
     /// It is unsigned, or signed in another way.
-    #[error("the token must be signed with EdDSA, ES256 or RS256")]
+    #[error("the token must be signed with EdDSA, ES256, ES384, or RS or PS with 256, 384 or 512")]
     Algorithm,
     /// The signature is wrong, or its key is unknown.
     #[error("the token is not signed by a key of the app (app.keys)")]
@@ -65,6 +63,7 @@ pub struct Claims {
 enum Key {
     Ed25519(Vec<u8>),
     P256(Vec<u8>),
+    P384(Vec<u8>),
     Rsa(RsaPublicKeyComponents<Vec<u8>>),
 }
 
@@ -138,7 +137,8 @@ impl Keys {
             _ if header.crit.is_some() => return Err(Error::Malformed),
             // The name of RFC 9864 for the same.
             "Ed25519" => "EdDSA",
-            known @ ("EdDSA" | "ES256" | "RS256") => known,
+            known @ ("EdDSA" | "ES256" | "ES384") => known,
+            known if rsa_parameters(known).is_some() => known,
             _ => return Err(Error::Algorithm),
         };
         let signature = URL_SAFE_NO_PAD.decode(signature);
@@ -162,6 +162,7 @@ impl Key {
             ("OKP", Some("Ed25519")) => Self::Ed25519(part("x")?),
             // An uncompressed point (SEC 1, section 2.3.3).
             ("EC", Some("P-256")) => Self::P256([vec![4], part("x")?, part("y")?].concat()),
+            ("EC", Some("P-384")) => Self::P384([vec![4], part("x")?, part("y")?].concat()),
             ("RSA", _) => Self::Rsa(RsaPublicKeyComponents {
                 n: number("n")?,
                 e: number("e")?,
@@ -170,19 +171,32 @@ impl Key {
         })
     }
 
-    fn has_signed(&self, algorithm: &str, text: &[u8], signature: &[u8]) -> bool {
-        let verified = match (self, algorithm) {
-            (Self::Ed25519(key), "EdDSA") => {
-                UnparsedPublicKey::new(&ED25519, key).verify(text, signature)
+    fn has_signed(&self, algorithm: &str, text: &[u8], signed: &[u8]) -> bool {
+        let (scheme, key): (&dyn signature::VerificationAlgorithm, _) = match (self, algorithm) {
+            (Self::Ed25519(key), "EdDSA") => (&signature::ED25519, key),
+            (Self::P256(key), "ES256") => (&signature::ECDSA_P256_SHA256_FIXED, key),
+            (Self::P384(key), "ES384") => (&signature::ECDSA_P384_SHA384_FIXED, key),
+            (Self::Rsa(key), _) => {
+                let parameters = rsa_parameters(algorithm);
+                return parameters.is_some_and(|it| key.verify(it, text, signed).is_ok());
             }
-            (Self::P256(key), "ES256") => {
-                UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, key).verify(text, signature)
-            }
-            (Self::Rsa(key), "RS256") => key.verify(&RSA_PKCS1_2048_8192_SHA256, text, signature),
             _ => return false,
         };
-        verified.is_ok()
+        let key = UnparsedPublicKey::new(scheme, key);
+        key.verify(text, signed).is_ok()
     }
+}
+
+fn rsa_parameters(algorithm: &str) -> Option<&'static RsaParameters> {
+    Some(match algorithm {
+        "RS256" => &signature::RSA_PKCS1_2048_8192_SHA256,
+        "RS384" => &signature::RSA_PKCS1_2048_8192_SHA384,
+        "RS512" => &signature::RSA_PKCS1_2048_8192_SHA512,
+        "PS256" => &signature::RSA_PSS_2048_8192_SHA256,
+        "PS384" => &signature::RSA_PSS_2048_8192_SHA384,
+        "PS512" => &signature::RSA_PSS_2048_8192_SHA512,
+        _ => return None,
+    })
 }
 
 fn json<T: DeserializeOwned>(part: &str) -> Result<T, Error> {
@@ -247,7 +261,7 @@ mod tests {
             (with("iss", json!("other")), Error::Issuer),
             (with("exp", Value::Null), Error::Malformed),
             (with("sub", json!(4.2)), Error::Malformed),
-            (with("name", json!("x".repeat(8_000))), Error::Malformed),
+            (with("name", json!("x".repeat(16_000))), Error::Malformed),
             ("a.b".to_owned(), Error::Malformed),
         ] {
             assert_eq!(check(&token), Err(wanted), "{token}");
@@ -259,7 +273,7 @@ mod tests {
     fn tokens_of_another_library_are_accepted() {
         let made: Value = serde_json::from_str(include_str!("test_tokens.json")).unwrap();
         let keys = Keys::parse(made.to_string().as_bytes()).unwrap();
-        for algorithm in ["EdDSA", "ES256", "RS256"] {
+        for algorithm in "EdDSA ES256 ES384 RS256 RS384 RS512 PS256 PS384 PS512".split(' ') {
             let token = made[algorithm].as_str().unwrap();
             assert_eq!(keys.check(token, "roost", "").unwrap().name, "Ann");
             let changed = token.replacen(".eyJ", ".eyK", 1);

@@ -35,7 +35,7 @@ enum Action {
 On a device that you have:  roost device link --as PHONE
 On the new device:          roost device link PHONE/CODE --device NAME
 
-The code is valid for 5 minutes, for one device. The new device gets the messages that arrive from then on.")]
+The code is valid for 5 minutes, for one device. The new device gets the messages that are still waiting, and all later ones.")]
     Link {
         /// Print a code for a new device of this account. DEVICE may be left out if the account has only one device here.
         #[arg(

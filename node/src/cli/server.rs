@@ -9,6 +9,7 @@ use phonenumber::Mode;
 use roost_client::{Accounts, Admin, Credentials, Options, OwnAccount, Trust};
 
 use super::exit::{Exit, Failure};
+use crate::app_ids;
 use crate::node::{ADMIN_SERVERS_FILE, SECRET_FILE};
 use crate::types::{UserId, check_device_name};
 
@@ -205,10 +206,13 @@ impl std::str::FromStr for Who {
     }
 }
 
-/// A service's name, or a phone number with country code. Spaces, brackets and dashes in a number are ignored, and so is the
+/// A service's name, `user:ID` or `group:ID` of an app, or a phone number with country code. Spaces, brackets and dashes in a number are ignored, and so is the
 /// zero in "+49 (0)151 ...". The server reads numbers in the same way.
 pub(super) fn parse_user(text: &str) -> Result<UserId, String> {
     let text = text.trim();
+    if text.contains(':') {
+        return app_ids::parse(text).map_err(|error| error.to_string());
+    }
     let is_number = text.starts_with('+');
     let number = is_number.then(|| phonenumber::parse(None, text).ok());
     let number = number

@@ -11,7 +11,7 @@ use axum::response::IntoResponse;
 use axum::routing::{get, post, put};
 use axum::{Json, Router};
 use roost_proto::storage::{GroupEdit, Right};
-use roost_proto::v1::{Code, Status};
+use roost_proto::v1::{Code, SendAnswer};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
@@ -116,9 +116,12 @@ async fn send(caller: Caller, body: Body) -> Answer {
         ttl_ms,
     } = read(body).await?;
     let to = recipient(&to, &id)?;
+    if text.is_empty() {
+        return Err(invalid("`text` is empty"));
+    }
     let mut line = Line::open(&caller.sessions, &by.user, None).await?;
-    let status = line.send(&to, &id, &text, ttl_ms).await?;
-    Ok(message(&to, &id, status))
+    let answer = line.send(&to, &id, &text, ttl_ms).await?;
+    Ok(message(&to, &id, &answer))
 }
 
 async fn ticks(caller: Caller, path: Result<Path<(String, String)>, PathRejection>) -> Answer {
@@ -126,7 +129,7 @@ async fn ticks(caller: Caller, path: Result<Path<(String, String)>, PathRejectio
     let Path((to, id)) = path.map_err(invalid)?;
     let to = recipient(&to, &id)?;
     let mut line = Line::open(&caller.sessions, &by.user, None).await?;
-    Ok(message(&to, &id, line.status(&to, &id).await?))
+    Ok(message(&to, &id, &line.status(&to, &id).await?))
 }
 
 async fn put_user(caller: Caller, id: Result<Path<String>, PathRejection>, body: Body) -> Answer {
@@ -154,8 +157,10 @@ async fn put_group(caller: Caller, id: Result<Path<String>, PathRejection>, body
         ..GroupEdit::default()
     };
     let accounts = &caller.sessions.accounts;
-    accounts.manage_group(&by, &group, edit).await?;
-    Ok(account(&group))
+    let not_added = accounts.manage_group(&by, &group, edit).await?;
+    let mut answer = account(&group);
+    answer["not_added"] = not_added.iter().map(|it| app_ids::address(it)).collect();
+    Ok(answer)
 }
 
 /// Reads a JSON object. The caller has checked the token, so strangers cannot make a node hold a body.
@@ -173,10 +178,11 @@ fn recipient(address: &str, id: &str) -> Result<UserId, Refused> {
     app_ids::parse(address).map_err(invalid)
 }
 
-fn message(to: &UserId, id: &str, status: Status) -> Json<Value> {
-    let status = status.as_str_name().trim_start_matches("STATUS_");
+fn message(to: &UserId, id: &str, answer: &SendAnswer) -> Json<Value> {
+    let seq = answer.place.map(|place| place.seq);
+    let status = answer.status().as_str_name().trim_start_matches("STATUS_");
     let to = app_ids::address(to.as_str());
-    Json(json!({"id": id, "to": to, "status": status.to_lowercase()}))
+    Json(json!({"id": id, "to": to, "status": status.to_lowercase(), "seq": seq}))
 }
 
 fn account(user: &UserId) -> Json<Value> {

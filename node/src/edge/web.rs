@@ -44,7 +44,7 @@ use crate::xmpp::XmppServer;
 /// What pages may load: only what this node serves.
 const CONTENT_POLICY: &str = "default-src 'self'; img-src 'self' data: blob:; media-src 'self' blob:; \
                               style-src 'self' 'unsafe-inline'; script-src 'self'; frame-ancestors 'none'; \
-                              connect-src 'self'";
+                              form-action 'self'; connect-src 'self'";
 
 /// The path of sessions.
 const SESSION: &str = "/session";

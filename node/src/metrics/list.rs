@@ -137,10 +137,6 @@ metrics! {
         "Chains remembered for a sender device and recipient, recorded at each send, bounded by 64."
     Histogram READ_MARKS = "roost_shard_read_marks", Count, in IDS;
         "Read marks of a user, recorded when the user reads in a new conversation, bounded by 100000."
-    Histogram READS_AHEAD = "roost_shard_waiting_read_marks", Count, in COUNT;
-        "Read marks of a user that wait for earlier entries, recorded when one has to wait, bounded by 64."
-    Histogram DELIVERED_AHEAD = "roost_shard_delivered_ranges", Count, in COUNT;
-        "Ranges that a user's devices acknowledged ahead of the delivered mark, recorded when an acknowledgement leaves any, bounded by 64."
     Histogram DEVICES = "roost_shard_user_devices", Count, in COUNT;
         "Devices of a user, recorded when one is added, bounded by 32."
     Gauge OLDEST_ENTRY_AGE = "roost_shard_oldest_entry_age_seconds", Seconds, by "shard";
@@ -304,9 +300,9 @@ metrics! {
 
     // Webhooks of services.
     Counter WEBHOOK_CALLS = "roost_webhook_calls_total", Count, by "result";
-        "Attempts to bring messages to the webhook of a service, by result: done, retried (will be tried again)."
+        "Calls of the webhooks of services, by result: done, retried (will be tried again)."
     Counter REFUSED_REPLIES = "roost_webhook_refused_replies_total", Count;
-        "Replies of webhooks that were not sent, because they were malformed, answered a reply, or were refused."
+        "Replies of webhooks that were not sent, because they were unreadable, answered a reply, or were refused."
     Gauge CALLING_WEBHOOKS = "roost_webhook_open_calls", Count, by "attempt";
         "Webhooks that this node is calling, by attempt: first, repeated. Each is bounded by 32."
 

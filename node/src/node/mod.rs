@@ -136,8 +136,8 @@ fn do_external_jobs(node: &Core, provider: Option<sms::Provider>, services: push
         let worker = Worker::new(router(), sms::Texts::new(router(), provider));
         context.spawn(worker.run(texts));
     }
-    for (attempts, calls) in ["repeated", "first"].into_iter().zip(jobs.by_ref().rev()) {
-        let webhooks = Webhooks::new(Arc::clone(&node.sessions), attempts);
+    let workers = Webhooks::new(Arc::clone(&node.sessions), ["repeated", "first"]);
+    for (webhooks, calls) in workers.into_iter().zip(jobs.by_ref().rev()) {
         context.spawn(Worker::new(router(), webhooks).run(calls));
     }
     let services = Arc::new(services);

@@ -105,10 +105,6 @@ pub(super) fn count(effects: &Effects) {
     for fill in &effects.users {
         match *fill {
             UserFill::ReadMarks(marks) => metrics::READ_MARKS.handle().record(marks as f64),
-            UserFill::ReadsAhead(marks) => metrics::READS_AHEAD.handle().record(marks as f64),
-            UserFill::DeliveredAhead(ranges) => {
-                metrics::DELIVERED_AHEAD.handle().record(ranges as f64);
-            }
             UserFill::Devices(devices) => metrics::DEVICES.handle().record(devices as f64),
         }
     }

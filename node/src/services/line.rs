@@ -6,7 +6,7 @@ use futures::StreamExt as _;
 use roost_proto::v1::client_frame::Frame as In;
 use roost_proto::v1::server_frame::Frame as Out;
 use roost_proto::v1::{
-    Ack, Attach, ClientFrame, Code, Cursor, Entries, Error, Hello, Kind, ReceiptAck, Send, Status,
+    Ack, Attach, ClientFrame, Code, Cursor, Error, Hello, Kind, ReceiptAck, Send, SendAnswer,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -53,14 +53,14 @@ impl Line {
         }
     }
 
-    /// Sends a text, and returns its status once it is accepted. The same id for the same recipient creates no second message.
+    /// Sends a text, and returns its answer once it is accepted. The same id for the same recipient creates no second message.
     pub(crate) async fn send(
         &mut self,
         to: &UserId,
         id: &str,
         text: &str,
         ttl_ms: u64,
-    ) -> Result<Status, Error> {
+    ) -> Result<SendAnswer, Error> {
         // Each message has a chain of its own. The order holds because the next one waits for this answer.
         let send = Send {
             chain: rand::random_range(1..=u64::MAX),
@@ -75,7 +75,7 @@ impl Line {
     }
 
     /// The status of a message that the service has sent.
-    pub(crate) async fn status(&mut self, to: &UserId, id: &str) -> Result<Status, Error> {
+    pub(crate) async fn status(&mut self, to: &UserId, id: &str) -> Result<SendAnswer, Error> {
         let question = Send {
             status_of: Some(Cursor::default()),
             ..Send::default()
@@ -89,32 +89,18 @@ impl Line {
         })
     }
 
-    /// The first entries of the queue.
-    pub(super) async fn entries(&mut self) -> Result<Entries, Error> {
-        loop {
-            if let Out::Entries(entries) = self.next().await? {
-                return Ok(entries);
-            }
-        }
-    }
-
-    /// Acknowledges entries, and returns when that is committed.
-    pub(super) async fn acknowledge(&mut self, cursor: Cursor) -> Result<(), Error> {
+    /// Acknowledges entries. The answer is one of the next frames.
+    pub(super) async fn acknowledge(&self, cursor: Cursor) {
         let cursor = Some(cursor);
         self.say(In::Ack(Ack { cursor })).await;
-        loop {
-            if let Out::Ack(answer) = self.next().await? {
-                return answer.error.map_or(Ok(()), Err);
-            }
-        }
     }
 
-    async fn ask(&mut self, to: &UserId, id: &str, send: Send) -> Result<Status, Error> {
+    async fn ask(&mut self, to: &UserId, id: &str, send: Send) -> Result<SendAnswer, Error> {
         let (id, to) = (id.to_owned(), to.to_string());
         self.say(In::Send(Send { id, to, ..send })).await;
         loop {
             if let Out::Answer(mut answer) = self.next().await? {
-                return answer.error.take().map_or(Ok(answer.status()), Err);
+                return answer.error.take().map_or(Ok(answer), Err);
             }
         }
     }
@@ -125,7 +111,7 @@ impl Line {
     }
 
     /// The next frame. Receipts are acknowledged, because programs ask for the status of their messages.
-    async fn next(&mut self) -> Result<Out, Error> {
+    pub(super) async fn next(&mut self) -> Result<Out, Error> {
         let ended = || refusal::retryable(Code::Unavailable, "the session has ended", 0);
         let frame = self.heard.next().await.and_then(|frame| frame.frame);
         match frame.ok_or_else(ended)? {

@@ -1,17 +1,17 @@
 //! What a webhook gets and what it answers, as JSON. `proto/openapi.json` describes both.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use roost_client::{file_of, text_of};
-use roost_proto::v1::{Cursor, Entries, Envelope, Kind, ReadMark, Relation};
+use roost_proto::v1::{Envelope, Relation};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
-use sha2::{Digest as _, Sha256};
 
 use crate::app_ids;
+use crate::shard::message_id;
 use crate::types::UserId;
 
 /// Replies in one answer of a webhook. Further ones are counted as refused.
@@ -20,8 +20,11 @@ const REPLIES_MAX: usize = 500;
 /// The ids of replies begin like this.
 const REPLY: &str = "reply.";
 
-/// The entries of one call.
-pub(super) struct Batch(pub(super) Entries);
+/// The messages of one call, which are all in one chat.
+pub(super) struct Batch {
+    pub(super) chat: String,
+    pub(super) envelopes: Vec<Envelope>,
+}
 
 /// A text that a program sends in the chat of a message.
 #[derive(Debug, PartialEq, Eq)]
@@ -45,32 +48,33 @@ struct Written {
 }
 
 impl Batch {
-    /// The messages for the program. Notices and copies are none, and neither are texts that were withdrawn while they waited.
+    /// Returns the messages for the program, without texts that were withdrawn while they waited.
     pub(super) fn messages(&self) -> Vec<Value> {
-        let messages = self.received().filter(|(_, it)| !it.is_withdrawn);
-        let messages = messages.filter_map(|(_, it)| message(id(it), it));
-        messages.collect()
+        let messages = self.envelopes.iter().filter(|it| !it.is_withdrawn);
+        messages.filter_map(|it| message(id(it), it)).collect()
     }
 
-    /// The replies in a program's answer, and how many more are left out. An answer that is no JSON object has none.
+    /// Returns the replies in a program's answer, and how many more are left out. An unreadable
+    /// answer counts as one; plain text without brackets, such as `OK`, has none.
     ///
-    /// The reply of a program gets no reply. Two programs in one group would otherwise answer each other for ever.
+    /// The reply of a program gets no reply. Two programs in one group would otherwise answer each other forever.
     pub(super) fn replies(&self, answer: &[u8]) -> (Vec<Reply>, usize) {
-        let answer = String::from_utf8_lossy(answer);
-        let Ok(WrittenAnswer { replies }) = serde_json::from_str(&answer) else {
-            return (Vec::new(), answer.trim_start().starts_with('{').into());
+        let text = String::from_utf8_lossy(answer);
+        let text = text.trim_start_matches('\u{feff}').trim();
+        let Ok(WrittenAnswer { replies }) = serde_json::from_str(text) else {
+            let is_plain = text == "[]" || !text.contains(['{', '[', char::REPLACEMENT_CHARACTER]);
+            return (Vec::new(), usize::from(!is_plain));
         };
         let written = replies.unwrap_or_default();
-        let is_reply = |it: &Envelope| UserId::is_service(&it.from) && it.id.starts_with(REPLY);
-        let chats = self.received().filter(|(_, it)| !is_reply(it));
-        let chats = chats.map(|(_, it)| (id(it), (chat(it), 0)));
-        let mut chats: HashMap<String, (&str, usize)> = chats.collect();
+        let is_reply = |it: &&Envelope| UserId::is_service(&it.from) && it.id.starts_with(REPLY);
+        let asked = self.envelopes.iter().filter(|it| !is_reply(it));
+        let mut counts: HashMap<String, usize> = asked.map(|it| (id(it), 0)).collect();
         let replies = written.iter().take(REPLIES_MAX).filter_map(|reply| {
             let Written { message, text } = serde_json::from_str(reply.get()).ok()?;
-            let (chat, count) = chats.get_mut(&message)?;
+            let count = counts.get_mut(&message)?;
             *count += 1;
             Some(Reply {
-                to: UserId::parse(chat).ok()?,
+                to: UserId::parse(&self.chat).ok()?,
                 id: format!("{REPLY}{message}.{count}"),
                 text,
             })
@@ -79,56 +83,19 @@ impl Batch {
         let malformed = written.len() - replies.len();
         (replies, malformed)
     }
-
-    /// The cursor behind all entries.
-    pub(super) fn end(&self) -> Cursor {
-        let entries = self.0.entries.iter().map(|entry| entry.seq);
-        let skipped = self.0.skipped.iter().map(|range| range.last);
-        self.cursor(entries.chain(skipped).max().unwrap_or(0))
-    }
-
-    /// A mark for the last message of each chat.
-    pub(super) fn read_marks(&self) -> Vec<ReadMark> {
-        let last: BTreeMap<_, _> = self.received().map(|it| (chat(it.1), it)).collect();
-        let marks = last.into_iter().map(|(chat, (seq, envelope))| ReadMark {
-            from: chat.to_owned(),
-            up_to: Some(self.cursor(seq)),
-            place: envelope.place,
-        });
-        marks.collect()
-    }
-
-    fn received(&self) -> impl Iterator<Item = (u64, &Envelope)> {
-        let entries = self.0.entries.iter();
-        let entries = entries.filter_map(|entry| Some((entry.seq, entry.envelope.as_ref()?)));
-        entries.filter(|(_, it)| it.kind() != Kind::Notice && it.to.is_empty())
-    }
-
-    fn cursor(&self, seq: u64) -> Cursor {
-        let incarnation = self.0.incarnation;
-        Cursor { incarnation, seq }
-    }
 }
 
 /// Returns the id under which a webhook gets a message: 32 hexadecimal digits.
-///
-/// It is a hash of the fields by which the protocol recognizes a message, so it stays the same when
-/// the sender resends the message after a restore. A sender may reuse an id with a later time.
 fn id(envelope: &Envelope) -> String {
-    let Envelope {
-        group,
-        from,
-        device,
-        id,
-        sent_at_ms,
-        ..
-    } = envelope;
-    let hash = Sha256::digest(format!("{group}\n{from}\n{device}\n{sent_at_ms}\n{id}"));
-    let half = hash.first_chunk().expect("SHA-256 has 32 bytes");
-    format!("{:032x}", u128::from_be_bytes(*half))
+    hex(&message_id(envelope))
 }
 
-fn chat(envelope: &Envelope) -> &str {
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Returns the user or group in whose chat a message is.
+pub(super) fn chat(envelope: &Envelope) -> &str {
     if envelope.group.is_empty() {
         &envelope.from
     } else {
@@ -158,6 +125,14 @@ fn message(id: String, envelope: &Envelope) -> Option<Value> {
     };
     message["kind"] = kind.into();
     message["text"] = text.as_deref().unwrap_or_default().into();
+    if let Some(about) = &envelope.about {
+        let (from, seq) = (
+            app_ids::address(&about.author),
+            about.place.unwrap_or_default().seq,
+        );
+        let id = Some(hex(&envelope.about_id)).filter(|id| !id.is_empty());
+        message["relates_to"] = json!({"id": id, "from": from, "seq": seq});
+    }
     if kind == "data" {
         message["data"] = STANDARD.encode(&envelope.body).into();
     }
@@ -169,90 +144,74 @@ fn message(id: String, envelope: &Envelope) -> Option<Value> {
 
 #[cfg(test)]
 mod tests {
-    use roost_proto::v1::{Entry, Range};
+    use roost_proto::v1::{Cursor, Kind};
 
     use super::*;
 
-    /// A text of a user, a notice, a text in a group, and an expired message.
+    /// Two texts in a group.
     fn batch() -> Batch {
-        let entry = |seq, kind: Kind, from: &str, group: &str| Entry {
-            seq,
-            envelope: Some(Envelope {
-                from: from.to_owned(),
-                group: group.to_owned(),
-                kind: kind.into(),
-                body: "Hello".into(),
-                ..Envelope::default()
-            }),
+        let chat = "group.app.team".to_owned();
+        let text = |from: &str| Envelope {
+            from: from.to_owned(),
+            group: chat.clone(),
+            kind: Kind::Text.into(),
+            body: "Hello".into(),
+            ..Envelope::default()
         };
-        Batch(Entries {
-            incarnation: 1,
-            entries: vec![
-                entry(7, Kind::Text, "user._ann", ""),
-                entry(8, Kind::Notice, "", "group.app.team"),
-                entry(9, Kind::Text, "+4915100000001", "group.app.team"),
-            ],
-            skipped: vec![Range {
-                first: 10,
-                last: 10,
-            }],
-            own: Vec::new(),
-        })
+        let envelopes = vec![text("user._ann"), text("+4915100000001")];
+        Batch { chat, envelopes }
     }
 
     fn id_at(index: usize) -> String {
-        id(batch().0.entries[index]
-            .envelope
-            .as_ref()
-            .expect("a message"))
+        id(&batch().envelopes[index])
     }
 
     #[test]
     fn a_message_that_is_resent_after_a_restore_keeps_its_id() {
         let mut restored = batch();
-        restored
-            .0
-            .entries
-            .iter_mut()
-            .for_each(|entry| entry.seq += 1 << 40);
+        let (incarnation, seq) = (1, 1 << 40);
+        restored.envelopes[0].place = Some(Cursor { incarnation, seq });
         assert_eq!(restored.messages(), batch().messages());
-        restored.0.entries[0]
-            .envelope
-            .as_mut()
-            .expect("a message")
-            .sent_at_ms += 1;
+        restored.envelopes[0].sent_at_ms += 1;
         assert_ne!(restored.messages()[0]["id"], id_at(0));
     }
 
     #[test]
     fn a_program_gets_messages_with_the_ids_of_its_app() {
-        let message = |id, from, chat| json!({"id": id, "from": from, "chat": chat, "sent_at_ms": 0, "kind": "text", "text": "Hello"});
+        let message = |id, from| json!({"id": id, "from": from, "chat": "group:team", "sent_at_ms": 0, "kind": "text", "text": "Hello"});
         let wanted = [
-            message(id_at(0), "user:Ann", "user:Ann"),
-            message(id_at(2), "+4915100000001", "group:team"),
+            message(id_at(0), "user:Ann"),
+            message(id_at(1), "+4915100000001"),
         ];
         assert_eq!(batch().messages(), wanted);
-        assert_eq!(batch().end().seq, 10);
     }
 
     #[test]
     fn a_reply_goes_to_the_chat_of_its_message_under_an_id_that_repeats() {
-        let written = [id_at(2), id_at(1), id_at(0), id_at(2), "other".into()]
+        let written = [id_at(1), id_at(0), id_at(1), "other".into()]
             .map(|id| json!({"message": id, "text": "Hi"}));
-        let (replies, malformed) =
-            batch().replies(json!({"replies": written}).to_string().as_bytes());
-        let replies: Vec<_> = replies
-            .iter()
-            .map(|it| (it.to.as_str(), it.id.clone()))
-            .collect();
-        let wanted = [
-            ("group.app.team", format!("reply.{}.1", id_at(2))),
-            ("user._ann", format!("reply.{}.1", id_at(0))),
-            ("group.app.team", format!("reply.{}.2", id_at(2))),
-        ];
-        assert_eq!((replies, malformed), (wanted.to_vec(), 2));
+        let answer = format!("\u{feff}{}", json!({"replies": written}));
+        let (replies, malformed) = batch().replies(answer.as_bytes());
+        assert!(replies.iter().all(|it| it.to.as_str() == "group.app.team"));
+        let ids: Vec<_> = replies.into_iter().map(|it| it.id).collect();
+        let wanted = [(1, 1), (0, 1), (1, 2)].map(|(at, n)| format!("reply.{}.{n}", id_at(at)));
+        assert_eq!((ids, malformed), (wanted.to_vec(), 1));
+    }
+
+    #[test]
+    fn an_unreadable_answer_is_counted() {
         for answer in ["", "OK", "[]", "{}"] {
             assert_eq!(batch().replies(answer.as_bytes()), (Vec::new(), 0));
+        }
+        let utf16 = b"\xff\xfe{\0}\0";
+        for answer in [
+            &b"Warning: x {}"[..],
+            b"[{}, {}]",
+            b"[{}]x",
+            b"\x1f\x8b",
+            utf16,
+        ] {
+            assert_eq!(batch().replies(answer), (Vec::new(), 1), "{answer:?}");
         }
     }
 
@@ -261,7 +220,7 @@ mod tests {
         let answer = r#"{"replies": [{"message": "FIRST", "text": "\ud83d"}, {"message": "LAST", "text": "Hi"}]}"#;
         let answer = answer
             .replace("FIRST", &id_at(0))
-            .replace("LAST", &id_at(2));
+            .replace("LAST", &id_at(1));
         let answer = answer.as_bytes();
         let (replies, malformed) = batch().replies(answer);
         assert_eq!((replies.len(), malformed), (1, 1));
@@ -276,7 +235,7 @@ mod tests {
             ("user.ann", "reply.1-1.1", 1),
         ] {
             let mut batch = batch();
-            let envelope = batch.0.entries[2].envelope.as_mut().expect("a message");
+            let envelope = &mut batch.envelopes[1];
             (envelope.from, envelope.id) = (from.into(), id.into());
             let answer = json!({"replies": [{"message": super::id(envelope), "text": "Hi"}]});
             let (replies, _) = batch.replies(answer.to_string().as_bytes());

@@ -10,7 +10,7 @@ use roost_proto::v1::{
 };
 
 use super::receive::Purpose;
-use super::{Broken, SessionSettings, WINDOW_BYTES_MAX, WINDOW_ENTRIES_MAX};
+use super::{Broken, LOCAL_WINDOW_MAX, SessionSettings, WINDOW_BYTES_MAX, WINDOW_ENTRIES_MAX};
 use crate::accounts::{Accounts, Credential, Identity};
 use crate::listener::Connection;
 use crate::router::{Router, refusal};
@@ -91,7 +91,7 @@ async fn welcome(
     let purpose = Purpose {
         attach: hello
             .attach
-            .map(|attach| start(&attach, cursor, epoch, connection.is_page)),
+            .map(|attach| start(&attach, cursor, epoch, connection)),
         watch: hello.watch,
     };
     let welcome = Welcome {
@@ -184,22 +184,26 @@ async fn claim(
     }
 }
 
-fn start(attach: &Attach, cursor: Cursor, epoch: Epoch, is_page: bool) -> super::receive::Start {
-    let bounded = |purpose: u64, most: u64| {
-        if purpose == 0 {
-            most
-        } else {
-            purpose.min(most)
-        }
+fn start(
+    attach: &Attach,
+    cursor: Cursor,
+    epoch: Epoch,
+    connection: &Connection,
+) -> super::receive::Start {
+    let (entries_max, bytes_max) = match connection.address {
+        Some(_) => (WINDOW_ENTRIES_MAX, WINDOW_BYTES_MAX),
+        None => LOCAL_WINDOW_MAX,
     };
-    let entries = bounded(
-        u64::from(attach.window_entries),
-        u64::from(WINDOW_ENTRIES_MAX),
-    );
     super::receive::Start {
         cursor,
-        window_entries: u32::try_from(entries).unwrap_or(u32::MAX),
-        window_bytes: bounded(attach.window_bytes, WINDOW_BYTES_MAX),
+        window_entries: match attach.window_entries {
+            0 => WINDOW_ENTRIES_MAX,
+            wanted => wanted.min(entries_max),
+        },
+        window_bytes: match attach.window_bytes {
+            0 => WINDOW_BYTES_MAX,
+            wanted => wanted.min(bytes_max),
+        },
         epoch,
         // Only another restore of the cluster can have issued a higher term than the current one.
         client: match attach.client {
@@ -207,7 +211,7 @@ fn start(attach: &Attach, cursor: Cursor, epoch: Epoch, is_page: bool) -> super:
             client => client.unwrap_or(epoch),
         },
         on_first_frame: attach.on_first_frame,
-        is_page,
+        is_page: connection.is_page,
     }
 }
 

@@ -35,7 +35,7 @@ use crate::limiter::Limiter;
 use crate::listener::Connection;
 use crate::metrics;
 use crate::router::{self, Router, refusal};
-use crate::types::{CANARY, NodeId};
+use crate::types::{CANARY, NodeId, UserId};
 use balance::{Balance, Recent};
 pub(crate) use hello::HELLO_TIMEOUT;
 use hello::Login;
@@ -57,6 +57,10 @@ pub const WINDOW_ENTRIES_MAX: u32 = 1024;
 
 /// The same in bytes of message bodies. It holds several of the largest messages, and a single larger entry is still sent.
 const WINDOW_BYTES_MAX: u64 = 4 << 20;
+
+/// The largest window of a session within this process, in entries and in bytes. A webhook looks
+/// this far ahead for chats that are not stuck. The bytes exceed one user's default burst.
+pub const LOCAL_WINDOW_MAX: (u32, u64) = (4096, 16 << 20);
 
 /// Each further session of a user on a node gets half the window of the one before, down to this.
 const WINDOW_BYTES_MIN: u64 = 256 << 10;
@@ -311,7 +315,8 @@ impl Sessions {
                 };
                 // The canary tests this node.
                 may_move.store(!user.as_str().starts_with(CANARY), Ordering::Relaxed);
-                if let Some(start) = &mut opened.purpose.attach {
+                let is_webhook = connection.address.is_none() && UserId::is_service(user.as_str());
+                if let Some(start) = opened.purpose.attach.as_mut().filter(|_| !is_webhook) {
                     let share = WINDOW_BYTES_MAX.unbounded_shr(slot.rank as u32);
                     start.window_bytes = start.window_bytes.min(share.max(WINDOW_BYTES_MIN));
                 }

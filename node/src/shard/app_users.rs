@@ -14,7 +14,8 @@ use crate::storage::Error;
 use crate::storage::keys::Key;
 use crate::types::APP_USER;
 
-/// The longest life of a token of the app. A token that lives longer gets `UNAUTHENTICATED`.
+/// Maximum age of a token of the app, or its remaining life if it has no `iat`. Beyond it a login gets
+/// `UNAUTHENTICATED`.
 pub const TOKEN_LIFE_MAX_MS: u64 = 10 * 60 * 1000;
 
 /// How far the clock of the app's backend may be ahead.
@@ -56,9 +57,7 @@ pub fn check_expiry(expires_ms: u64, now_ms: u64) -> Result<(), Refusal> {
     let why = match expires_ms.saturating_sub(now_ms) {
         0 => "the token has expired",
         left_ms if left_ms <= TOKEN_LIFE_MAX_MS + BACKEND_AHEAD_MS => return Ok(()),
-        _ => {
-            "the token lives for more than 10 minutes; check its claim `exp` and the backend's clock"
-        }
+        _ => "the token lives for more than 10 minutes, so it needs the claim `iat`",
     };
     Err(refusal(Code::Unauthenticated, why))
 }

@@ -12,7 +12,7 @@ use roost_proto::v1::{Envelope, ReadNotice, notice};
 
 use super::room::{self, Vacancy};
 use super::step::Step;
-use super::{entries, media, notices, read_marks, withdrawals};
+use super::{delivered, entries, media, notices, read_marks, withdrawals};
 use crate::storage::Error;
 
 /// Adds a copy to the queue of its sender. A copy that finds no room is dropped and counted. False if the sender's account or
@@ -67,7 +67,7 @@ fn tell_read(step: &mut Step<'_, '_>, read: &Read) -> Result<(), Error> {
     if user.devices.len() > 1 && room::is_half_free(step, &user, entries::entry_bytes(&envelope)) {
         let ttl_ms = notices::TTL_MS;
         let seq = entries::append(step, &read.user, &mut user, envelope, ttl_ms, None)?;
-        count_as_delivered(&mut user, seq);
+        delivered::pass_newest(&mut user, seq);
         step.txn.put_user(&read.user, user);
     }
     Ok(())
@@ -86,20 +86,10 @@ fn append(
     match room::make(step, name, user, from, bytes)? {
         Vacancy::Free { counted } => {
             let seq = entries::append(step, name, user, envelope, ttl_ms, counted.then_some(from))?;
-            count_as_delivered(user, seq);
+            // The sending device has the message.
+            delivered::pass_newest(user, seq);
         }
         Vacancy::Later | Vacancy::None(_) => step.effects.dropped_copies += 1,
     }
     Ok(())
-}
-
-/// Moves the delivered mark over a new copy, if nothing before it is undelivered. The sending device has the message, so the
-/// copy may be evicted from a full queue.
-fn count_as_delivered(user: &mut User, seq: u64) {
-    if user.delivered_seq == seq - 1 {
-        if user.told_seq == user.delivered_seq {
-            user.told_seq = seq;
-        }
-        user.delivered_seq = seq;
-    }
 }

@@ -50,12 +50,6 @@ pub(super) fn admit(
             "the account already has the maximum number of devices",
         ));
     }
-    if !delivered::has_room(&user) {
-        return Ok(refused(
-            Code::Overloaded,
-            "too many devices were added while entries wait for older devices",
-        ));
-    }
     if is_full {
         user = remove_oldest(step, &add.user, user)?;
     }
@@ -66,12 +60,15 @@ pub(super) fn admit(
         account::end_link(step, &add.user)?;
     }
     if !add.link_hash.is_empty() || add.by_device != 0 || by_token {
+        let seq = user.next_seq;
         notices::tell(step, &add.user, &mut user, &device, DeviceChange::Added)?;
+        if user.next_seq > seq {
+            delivered::pass_newest(&mut user, seq);
+        }
     }
-    // A new device starts at the end of the queue, behind the notice of itself. The first device of a user starts with the
-    // entries that were kept.
+    // A further device gets what no device has received. The first one gets all that was kept.
     if !user.devices.is_empty() {
-        device.cursor_seq = user.next_seq - 1;
+        device.cursor_seq = user.delivered_seq.max(user.done_seq);
         device.receipt_revision = user.next_revision - 1;
     }
     let outcome = added(&user, &device);

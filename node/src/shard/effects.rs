@@ -59,10 +59,6 @@ pub struct SenderFill {
 pub enum UserFill {
     /// Conversations with a read mark, bounded by `READ_MARKS_MAX`.
     ReadMarks(u64),
-    /// Read marks that wait for earlier entries, bounded by `READS_AHEAD_MAX`.
-    ReadsAhead(usize),
-    /// Ranges acknowledged ahead of the delivered mark, bounded by `DELIVERED_AHEAD_MAX`.
-    DeliveredAhead(usize),
     /// Devices, bounded by `devices_max`.
     Devices(usize),
 }

@@ -66,7 +66,7 @@ pub(super) fn append(
     step: &mut Step<'_, '_>,
     name: &str,
     user: &mut User,
-    envelope: Envelope,
+    mut envelope: Envelope,
     ttl_ms: u64,
     holder: Option<UserHash>,
 ) -> Result<u64, Error> {
@@ -88,7 +88,7 @@ pub(super) fn append(
     step.sums.queued_bytes += bytes;
     schedule::expire_by(step, name, user, expires_ms);
     asleep::note(step, name, user, seq, &envelope, expires_ms);
-    webhooks::note(step, name, user, seq, &envelope);
+    webhooks::note(step, name, user, seq, &mut envelope)?;
     texts::note(step, name, seq, &envelope);
     let entry = Entry {
         envelope: Some(envelope),

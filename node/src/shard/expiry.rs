@@ -13,8 +13,7 @@ use crate::storage::Error;
 /// How many entries one command looks at, over all users that it names.
 const EXPIRE_STEP_ENTRIES_MAX: usize = 4096;
 
-/// How long expired entries are kept when their senders cannot be told yet, because the outbox is full or earlier
-/// entries are undelivered.
+/// How long expired entries are kept when their senders cannot be told yet, because the outbox is full.
 pub(super) const EXPIRY_POSTPONED_MS: u64 = 10_000;
 
 /// Deletes expired entries from the queues of these users, in order, up to the bound of one step.
@@ -52,8 +51,7 @@ fn pass(step: &mut Step<'_, '_>, name: &str, budget: &mut usize) -> Result<bool,
     let ended = seen.len() < max;
     let last_seq = seen.last().map_or(user.expiry_seq, |entry| entry.seq);
     let now = step.now();
-    // An acknowledged entry is kept until its sender can be told *delivered*. That is only possible after all earlier
-    // entries.
+    // An acknowledged entry is kept until its sender can be told *delivered*.
     let untold = |entry: &EntryHeader| {
         entry.has_sender && entry.seq > user.told_seq && delivered::covers(&user, entry.seq)
     };

@@ -34,10 +34,10 @@ mod schedule;
 mod timetable;
 // Which devices need a wake-up.
 mod asleep;
-// When the webhook of a service is called.
-mod webhooks;
 // Where the texts of waiting messages are.
 mod texts;
+// The job of a service's webhook, and the ids of its recent messages.
+mod webhooks;
 // The entries of a queue, and the senders' shares of it.
 mod entries;
 // How many ids each sender device has used.
@@ -148,3 +148,4 @@ pub(crate) use step::level_after;
 pub use timetable::{PIN_VALID_MS, expires_ms, is_external};
 pub use txn::Txn;
 pub use wakes::TOKEN_BYTES_MAX;
+pub use webhooks::message_id;

@@ -7,7 +7,6 @@
 use roost_proto::storage::{Ack, AckOutcome, Outcome, User, outcome};
 use roost_proto::v1::{Code, Cursor};
 
-use super::effects::UserFill;
 use super::refusal::refused;
 use super::step::Step;
 use super::{asleep, delivered, entries, lost, outbox, schedule};
@@ -43,7 +42,7 @@ pub(super) fn ack(step: &mut Step<'_, '_>, ack: &Ack) -> Result<Outcome, Error> 
     let seq = wanted_seq.min(lost::at(&user, reach));
     if seq > user.devices[at].cursor_seq {
         user.devices[at].cursor_seq = seq;
-        delivered::add(&mut user, start + 1, seq);
+        user.delivered_seq = user.delivered_seq.max(seq);
         if !begin_settling(step, &ack.user, &mut user)? {
             return Ok(outbox::full());
         }
@@ -54,10 +53,6 @@ pub(super) fn ack(step: &mut Step<'_, '_>, ack: &Ack) -> Result<Outcome, Error> 
             remove_copies(step, &ack.user, &mut user, start + 1)?;
         }
         leave_rest(step, &ack.user, &mut user);
-        if !user.delivered_ahead.is_empty() {
-            let fill = UserFill::DeliveredAhead(user.delivered_ahead.len());
-            step.effects.users.push(fill);
-        }
     }
     let cursor = Cursor {
         incarnation: user.incarnation,
@@ -106,7 +101,7 @@ pub(super) fn remove_copies(
 }
 
 /// Deletes a bounded number of entries at or below `done_seq`. An entry that no device has acknowledged, because the
-/// device that it waited for was removed, is reported to its sender as expired. False if the outbox has no room for the
+/// account was removed, is reported to its sender as expired. False if the outbox has no room for the
 /// receipts. The caller stores `user`.
 pub(super) fn trim_entries(
     step: &mut Step<'_, '_>,
@@ -129,13 +124,9 @@ pub(super) fn trim_entries(
     Ok(true)
 }
 
-/// Whether all entries at or below `done_seq` are deleted, the delivered mark is where it can be, and all senders are told.
+/// Whether all entries at or below `done_seq` are deleted, and all senders are told.
 pub(super) fn is_settled(user: &User) -> bool {
-    let mut reads = user.reads_ahead.iter();
-    user.trimmed_seq == user.done_seq
-        && !user.has_marks_to_pass
-        && user.told_seq == user.delivered_seq
-        && reads.all(|ahead| ahead.up_to_seq > user.delivered_seq)
+    user.trimmed_seq == user.done_seq && user.told_seq == user.delivered_seq
 }
 
 /// As [`settle`], but writes no `Trim` row. False, with nothing written, if the outbox has no room for the receipts.
@@ -155,7 +146,6 @@ fn begin_settling(step: &mut Step<'_, '_>, name: &str, user: &mut User) -> Resul
     if !trim_entries(step, name, user)? {
         return Ok(false);
     }
-    delivered::advance(step, name, user)?;
     Ok(delivered::tell(step, name, user)? || user.trimmed_seq > before)
 }
 

@@ -1,13 +1,10 @@
 //! The read marks that a user sets for messages of other users.
 //!
-//! A mark is a row of the reader, and a *read* watermark for the sender. *Read* implies *delivered*, so a mark beyond
-//! `User.delivered_seq` waits in the reader's row, and the sender is told as `delivered_seq` moves.
+//! A mark is a row of the reader, and a *read* watermark for the sender.
 
 use roost_proto::storage::outbox_item::Content;
-use roost_proto::storage::{
-    GroupReceipt, MembershipRow, Outcome, Read, ReadAhead, ReadMarkRow, User,
-};
-use roost_proto::v1::{Code, Range, Receipt, Status};
+use roost_proto::storage::{GroupReceipt, MembershipRow, Outcome, Read, ReadMarkRow};
+use roost_proto::v1::{Code, Range, Status};
 
 use super::effects::UserFill;
 use super::refusal::{done, refused};
@@ -16,10 +13,6 @@ use super::{lost, outbox};
 use crate::storage::Error;
 use crate::storage::keys::Key;
 use crate::types::{UserHash, UserId};
-
-/// In how many conversations a user can have a read mark that waits for earlier entries to be delivered. Further ones get the
-/// retryable `OVERLOADED`.
-pub(super) const READS_AHEAD_MAX: usize = 64;
 
 /// In how many conversations a user can have a read mark. Further ones get `QUEUE_FULL`.
 const READ_MARKS_MAX: u64 = 100_000;
@@ -54,37 +47,23 @@ pub(super) fn read(step: &mut Step<'_, '_>, read: &Read) -> Result<Outcome, Erro
     }
     let sender = step.hash(&read.from);
     let mark = told_up_to(step, &read.user, sender)?;
-    let before_seq = mark.unwrap_or(0);
-    // A new device may have read entries while earlier entries still wait for older devices.
-    let told_seq = up_to.seq.min(user.delivered_seq);
-    let waits = up_to.seq > user.delivered_seq && waiting(&user, &read.from) < up_to.seq;
-    if told_seq <= before_seq && !waits {
+    // *Read* implies *delivered*. Entries between the mark and the cursor have expired.
+    let up_to_seq = up_to.seq.min(user.delivered_seq);
+    if up_to_seq <= mark.unwrap_or(0) {
         return Ok(done(false));
     }
     if mark.is_none() && user.read_marks >= READ_MARKS_MAX {
         return Ok(refused(Code::QueueFull, "too many read marks"));
     }
-    if waits && !wait(&mut user, &read.from, up_to.seq) {
-        return Ok(refused(
-            Code::Overloaded,
-            "too many read marks wait for earlier entries to be delivered",
-        ));
+    let receipt = outbox::watermark(&read.user, &user, Status::Read, up_to_seq);
+    if !outbox::owe(step, vec![(read.from.clone(), Content::Receipt(receipt))])? {
+        return Ok(outbox::full());
     }
-    if told_seq > before_seq {
-        let receipt = receipt(&read.user, &user, told_seq);
-        let receipt = Content::Receipt(receipt);
-        if !outbox::owe(step, vec![(read.from.clone(), receipt)])? {
-            return Ok(outbox::full());
-        }
-    }
-    put(step, &read.user, sender, told_seq.max(before_seq));
+    let key = Key::ReadMark(step.home(), &read.user, sender);
+    step.txn.put_row(&key, &ReadMarkRow { up_to_seq });
     if mark.is_none() {
         user.read_marks += 1;
         let fill = UserFill::ReadMarks(user.read_marks);
-        step.effects.users.push(fill);
-    }
-    if waits {
-        let fill = UserFill::ReadsAhead(user.reads_ahead.len());
         step.effects.users.push(fill);
     }
     step.txn.put_user(&read.user, user);
@@ -122,10 +101,7 @@ fn read_group(step: &mut Step<'_, '_>, read: &Read) -> Result<Outcome, Error> {
 
 /// Where the mark stands that this command moves. It never falls.
 pub(super) fn mark(step: &mut Step<'_, '_>, read: &Read) -> Result<u64, Error> {
-    let Some((user, _)) = step.device(&read.user, read.device)? else {
-        return Ok(0);
-    };
-    if !UserId::is_valid(&read.from) {
+    if step.device(&read.user, read.device)?.is_none() || !UserId::is_valid(&read.from) {
         return Ok(0);
     }
     if UserId::is_group(&read.from) {
@@ -134,7 +110,7 @@ pub(super) fn mark(step: &mut Step<'_, '_>, read: &Read) -> Result<u64, Error> {
         return Ok(membership.map_or(0, |membership| membership.read_seq));
     }
     let told_seq = told_up_to(step, &read.user, step.hash(&read.from))?;
-    Ok(told_seq.unwrap_or(0).max(waiting(&user, &read.from)))
+    Ok(told_seq.unwrap_or(0))
 }
 
 /// Up to which seq a sender is told that its messages are read. `None` without a mark.
@@ -145,68 +121,4 @@ pub(super) fn told_up_to(
 ) -> Result<Option<u64>, Error> {
     let mark: Option<ReadMarkRow> = step.txn.row(&Key::ReadMark(step.home(), name, sender))?;
     Ok(mark.map(|mark| mark.up_to_seq))
-}
-
-/// The waiting marks that can move because the delivered mark has moved: each with its sender, and the seq up to which
-/// the sender can be told.
-pub(super) fn due(
-    step: &Step<'_, '_>,
-    name: &str,
-    user: &User,
-) -> Result<Vec<(String, u64)>, Error> {
-    let mut due = Vec::new();
-    for ahead in &user.reads_ahead {
-        let up_to_seq = ahead.up_to_seq.min(user.delivered_seq);
-        let sender = step.hash(&ahead.from);
-        if up_to_seq > told_up_to(step, name, sender)?.unwrap_or(0) {
-            due.push((ahead.from.clone(), up_to_seq));
-        }
-    }
-    Ok(due)
-}
-
-/// Moves the marks of which senders have been told, and drops waiting marks that the delivered mark has reached. The
-/// caller stores `user`.
-pub(super) fn advance(
-    step: &mut Step<'_, '_>,
-    name: &str,
-    user: &mut User,
-    told: &[(String, u64)],
-) {
-    for (from, up_to_seq) in told {
-        put(step, name, step.hash(from), *up_to_seq);
-    }
-    let delivered_seq = user.delivered_seq;
-    user.reads_ahead
-        .retain(|ahead| ahead.up_to_seq > delivered_seq);
-}
-
-/// A *read* watermark for a sender.
-pub(super) fn receipt(reader: &str, user: &User, up_to_seq: u64) -> Receipt {
-    outbox::watermark(reader, user, Status::Read, up_to_seq)
-}
-
-fn put(step: &mut Step<'_, '_>, name: &str, sender: UserHash, up_to_seq: u64) {
-    let key = Key::ReadMark(step.home(), name, sender);
-    step.txn.put_row(&key, &ReadMarkRow { up_to_seq });
-}
-
-/// Up to which seq a conversation has a waiting read mark; 0 without one.
-fn waiting(user: &User, from: &str) -> u64 {
-    let waiting = user.reads_ahead.iter().find(|ahead| ahead.from == from);
-    waiting.map_or(0, |ahead| ahead.up_to_seq)
-}
-
-/// Adds or moves a waiting read mark. False if too many wait already.
-fn wait(user: &mut User, from: &str, up_to_seq: u64) -> bool {
-    if let Some(ahead) = user.reads_ahead.iter_mut().find(|ahead| ahead.from == from) {
-        ahead.up_to_seq = up_to_seq;
-        return true;
-    }
-    let room = user.reads_ahead.len() < READS_AHEAD_MAX;
-    if room {
-        let from = from.to_owned();
-        user.reads_ahead.push(ReadAhead { from, up_to_seq });
-    }
-    room
 }

@@ -8,7 +8,7 @@
 //! skipped range. So a queue is full only if no device has acknowledged any of its entries.
 
 use roost_proto::storage::User;
-use roost_proto::v1::{Code, Range};
+use roost_proto::v1::Code;
 
 use super::step::Step;
 use super::{delivered, entries};
@@ -121,36 +121,17 @@ fn lack(
 /// outbox has no room for the receipts.
 fn evict(step: &mut Step<'_, '_>, name: &str, user: &mut User) -> Result<Option<usize>, Error> {
     let page = (step.limits.queue_entries_max / 64).clamp(1, EVICT_PAGE_ENTRIES_MAX) as usize;
-    let start = user.evicted_seq.max(user.done_seq) + 1;
-    let in_order = Range {
-        first: start,
-        last: user.delivered_seq,
+    let oldest = entries::headers(step, name, user.done_seq + 1, user.delivered_seq, page)?;
+    let Some(last) = oldest.last().map(|entry| entry.seq) else {
+        return Ok(Some(0));
     };
-    let ahead = user.delivered_ahead.clone();
-    for range in std::iter::once(in_order).chain(ahead) {
-        let first = range.first.max(start);
-        let oldest = entries::headers(step, name, first, range.last, page)?;
-        let Some(last) = oldest.last().map(|entry| entry.seq) else {
-            continue;
-        };
-        let is_in_order = last <= user.delivered_seq;
-        let told = if is_in_order {
-            delivered::report(step, name, user, &oldest)?
-        } else {
-            delivered::report_ahead(step, name, user, &oldest)?
-        };
-        if !told {
-            return Ok(None);
-        }
-        entries::remove(step, name, user, &oldest)?;
-        user.evicted_seq = last;
-        if is_in_order {
-            (user.done_seq, user.trimmed_seq) = (last, last);
-            user.told_seq = user.told_seq.max(last);
-        }
-        step.effects.evicted_entries += oldest.len() as u64;
-        step.wake(name);
-        return Ok(Some(oldest.len()));
+    if !delivered::report(step, name, user, &oldest)? {
+        return Ok(None);
     }
-    Ok(Some(0))
+    entries::remove(step, name, user, &oldest)?;
+    (user.done_seq, user.trimmed_seq) = (last, last);
+    user.told_seq = user.told_seq.max(last);
+    step.effects.evicted_entries += oldest.len() as u64;
+    step.wake(name);
+    Ok(Some(oldest.len()))
 }

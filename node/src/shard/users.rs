@@ -80,7 +80,6 @@ pub(super) fn remove(
     }
     webhooks::cancel(step, &mut user);
     user.removed = true;
-    user.reads_ahead.clear();
     user.done_seq = user.next_seq - 1;
     step.sums.accounts -= 1;
     schedule::clear_expiry(step, name, &mut user);
@@ -127,7 +126,6 @@ fn clean(step: &mut Step<'_, '_>, name: &str, user: &mut User) -> Result<Rest, E
     let before = user.clone();
     queue::trim_entries(step, name, user)?;
     let receipts_gone = receipts::trim(step, name, user)?;
-    delivered::advance(step, name, user)?;
     delivered::tell(step, name, user)?;
     Ok(if receipts_gone && queue::is_settled(user) {
         Rest::Nothing

@@ -1,25 +1,53 @@
-//! When the webhook of a service is called.
+//! The state of a service's webhook: its job, and the ids of its recent messages.
 //!
-//! While entries wait for a webhook, its service has exactly one job in the timetable. Each attempt brings some entries to the program
-//! and acknowledges them. Then the next call is planned, if entries are left.
+//! While entries wait for a webhook, its service has exactly one job in the timetable.
+//!
+//! An edit, reaction or deletion names its message by place, but a program knows messages by
+//! [`message_id`], which survives a restore. An index translates the place when the entry is added.
 
-use roost_proto::storage::{Job, JobId, User, job};
+use bytes::Bytes;
+use roost_proto::storage::{Job, JobId, MessageId, User, job};
 use roost_proto::v1::Envelope;
+use sha2::{Digest as _, Sha256};
 
 use super::step::Step;
+use super::texts;
 use super::timetable::{self, needs_call};
 use crate::storage::Error;
+use crate::storage::keys::Key;
+use crate::types::UserHash;
 
-/// Notes a new entry. The caller stores `user`.
+/// Entries per page of the index. A reference finds its message in the current or previous page.
+const INDEX_PAGE_ENTRIES_MAX: u64 = 1 << 17;
+
+/// Returns the 16 bytes under which a webhook gets a message.
+///
+/// They are a hash of the fields by which the protocol recognizes a message, so they stay the same
+/// when the sender resends the message after a restore. A sender may reuse an id with a later time.
+#[must_use]
+pub fn message_id(envelope: &Envelope) -> Bytes {
+    let Envelope {
+        group,
+        from,
+        device,
+        id,
+        sent_at_ms,
+        ..
+    } = envelope;
+    let hash = Sha256::digest(format!("{group}\n{from}\n{device}\n{sent_at_ms}\n{id}"));
+    Bytes::copy_from_slice(&hash[..16])
+}
+
+/// Plans a call for a new entry, and sets its `about_id`. The caller stores `user`.
 pub(super) fn note(
     step: &mut Step<'_, '_>,
     name: &str,
     user: &mut User,
     seq: u64,
-    envelope: &Envelope,
-) {
+    envelope: &mut Envelope,
+) -> Result<(), Error> {
     let Some(calls) = &mut user.webhook else {
-        return;
+        return Ok(());
     };
     // A device does not get the copies of its own messages.
     if envelope.to.is_empty() || envelope.device != calls.device {
@@ -28,6 +56,40 @@ pub(super) fn note(
             plan(step, name, user);
         }
     }
+    index(step, name, seq, envelope)
+}
+
+fn index(
+    step: &mut Step<'_, '_>,
+    name: &str,
+    seq: u64,
+    envelope: &mut Envelope,
+) -> Result<(), Error> {
+    let (home, page) = (step.home(), seq / INDEX_PAGE_ENTRIES_MAX);
+    let previous = page.saturating_sub(1);
+    if seq.is_multiple_of(INDEX_PAGE_ENTRIES_MAX) {
+        let start = |page| Key::MessageId(home, name, page, UserHash([0; 16]), 0).encode();
+        step.txn.delete_range(start(0)..start(previous));
+    }
+    if envelope.from.is_empty() || !envelope.to.is_empty() {
+        return Ok(());
+    }
+    let conversation = texts::conversation(step.secret, envelope);
+    let key = |page, place| Key::MessageId(home, name, page, conversation, place);
+    // Outside groups, the service's own messages have their places in another queue.
+    let about = envelope.about.as_deref();
+    if let Some(about) = about.filter(|it| !envelope.group.is_empty() || it.author != name) {
+        let place = about.place.unwrap_or_default().seq;
+        let found: Option<MessageId> = step.txn.row(&key(page, place))?;
+        let found = found.or(step.txn.row(&key(previous, place))?);
+        envelope.about_id = found.unwrap_or_default().id;
+    }
+    let (place, id) = (
+        envelope.place.map_or(seq, |it| it.seq),
+        message_id(envelope),
+    );
+    step.txn.put_row(&key(page, place), &MessageId { id });
+    Ok(())
 }
 
 /// Plans a call for now, if entries wait. It takes the place of a later one. The caller stores `user`.

@@ -165,6 +165,7 @@ impl Author<'_> {
             urgent: self.rarely(),
             about: self.rarely().then(|| Box::new(self.reference(from))),
             is_withdrawn: false,
+            about_id: bytes::Bytes::new(),
         }
     }
 }

@@ -51,8 +51,7 @@ impl Reader<'_> {
         if !slice.skipped.is_empty() {
             slice.missed_seq = self.user(name)?.map_or(u64::MAX, |user| {
                 let lost_seq = user.lost.last().map_or(0, |range| range.last);
-                let gone_seq = user.expired_seq.max(user.evicted_seq);
-                gone_seq.max(lost_seq).max(user.done_seq)
+                user.expired_seq.max(lost_seq).max(user.done_seq)
             });
         }
         Ok(slice)

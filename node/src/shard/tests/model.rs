@@ -41,6 +41,8 @@ pub(crate) struct User {
     /// Seqs of entries that some device still needs.
     pub(crate) queue: BTreeSet<u64>,
     pub(crate) done_seq: u64,
+    /// The highest seq that any device has acknowledged.
+    acked_seq: u64,
     due_ms: Option<u64>,
     read: BTreeMap<String, u64>,
 }
@@ -161,6 +163,9 @@ impl Model {
         for user in self.users.values_mut().filter(|user| !user.removed) {
             if user.done_seq == user.next_seq - 1 {
                 user.done_seq += AHEAD;
+            }
+            if user.acked_seq == user.next_seq - 1 {
+                user.acked_seq += AHEAD;
             }
             user.next_seq += AHEAD;
             user.next_device += DEVICES_AHEAD;
@@ -359,6 +364,7 @@ impl Model {
         let before = known.cursor;
         known.cursor = before.max(seq);
         let after = known.cursor;
+        user.acked_seq = user.acked_seq.max(after);
         let acked: Vec<u64> = user.queue.range(before + 1..after + 1).copied().collect();
         for seq in acked {
             let place = (name.to_owned(), incarnation, seq);
@@ -429,7 +435,7 @@ impl Model {
         let cursor = if user.devices.is_empty() {
             user.done_seq
         } else {
-            user.next_seq - 1
+            user.done_seq.max(user.acked_seq)
         };
         user.devices.push(Device {
             device: user.next_device,

@@ -160,8 +160,6 @@ struct Proposed {
 #[derive(Clone, Default)]
 struct Ticks {
     delivered: u64,
-    /// Delivered seqs beyond `delivered`.
-    ahead: Vec<u64>,
     read: u64,
     expired: Vec<u64>,
 }
@@ -565,19 +563,11 @@ impl Trial {
             if let Some(ticks) = self.told.get(&key) {
                 expired = ticks.expired.contains(seq);
                 let is_covered = *seq <= ticks.delivered.max(ticks.read);
-                delivered = !expired && (is_covered || ticks.ahead.contains(seq));
+                delivered = !expired && is_covered;
             }
             let place = (to, incarnation, seq);
             assert_eq!(expired, message.expired, "expired: {place:?}");
-            assert!(!delivered || message.acked, "told delivered: {place:?}");
-            // A watermark waits for earlier entries that are undelivered and still exist.
-            let user = &self.model.users[to];
-            let waits = *incarnation == user.incarnation
-                && user.queue.range(..seq).any(|before| {
-                    let before = (to.clone(), *incarnation, *before);
-                    !self.model.messages[&before].acked
-                });
-            assert!(delivered || !message.acked || waits, "{place:?}");
+            assert_eq!(delivered, message.acked, "delivered: {place:?}");
         }
     }
 
@@ -701,12 +691,6 @@ fn tick(told: &mut Told, to: &str, receipt: &Receipt) {
     let key = (to.to_owned(), receipt.peer.clone(), receipt.incarnation);
     let ticks = told.entry(key).or_default();
     match receipt.status() {
-        Status::Delivered if !receipt.exactly.is_empty() => {
-            for range in &receipt.exactly {
-                assert!(range.first > ticks.delivered.max(ticks.read));
-                ticks.ahead.extend(range.first..=range.last);
-            }
-        }
         Status::Delivered => {
             assert!(receipt.up_to_seq > ticks.delivered);
             ticks.delivered = receipt.up_to_seq;

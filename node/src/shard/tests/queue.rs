@@ -47,42 +47,17 @@ fn cursors_of_another_queue_are_refused() {
     assert_eq!(shard.ack("bob", 1, 1), Ok((2, false)));
 }
 
-/// A device that is added while entries wait acknowledges only later entries. The sender must not be told that the
-/// earlier ones are delivered, because no device has them.
 #[test]
-fn a_new_devices_ack_does_not_speak_for_what_came_before_it() {
+fn a_new_device_gets_what_no_device_has_received() {
     let mut shard = Shard::new();
-    fill(&mut shard, 1..=2);
-    shard.add("bob", "laptop");
-    fill(&mut shard, 3..=4);
-    assert_eq!(shard.ack("bob", 2, 3), Ok((3, false)));
-    assert_eq!(owed(&shard), []);
-    assert_eq!(shard.say("alice", "bob", item(1)), Ok(Status::Accepted));
-    assert_eq!(shard.say("alice", "bob", item(3)), Ok(Status::Delivered));
-    assert_eq!(shard.done(read("bob", 2, "alice", 3)), Ok(false));
-    assert_eq!(owed(&shard), []);
+    fill(&mut shard, 1..=3);
     assert_eq!(shard.ack("bob", 1, 1), Ok((1, false)));
-    let read = |up_to| ("alice".to_owned(), Status::Read, up_to, vec![]);
-    assert_eq!(owed(&shard), [delivered("alice", 1), read(1)]);
-    assert_eq!(shard.ack("bob", 1, 2), Ok((2, false)));
-    assert_eq!(owed(&shard), [delivered("alice", 3), read(3)]);
-}
-
-#[test]
-fn entries_for_a_removed_device_only_are_reported_as_expired() {
-    let mut shard = Shard::new();
-    fill(&mut shard, 1..=2);
     shard.add("bob", "laptop");
-    fill(&mut shard, 3..=4);
-    assert_eq!(shard.ack("bob", 2, 4), Ok((4, false)));
+    assert_eq!(shard.user("bob").devices[1].cursor_seq, 1);
     assert_eq!(shard.done(remove_device("bob", "phone")), Ok(false));
-    assert_eq!(
-        owed(&shard),
-        [expired("alice", &[(1, 2)]), delivered("alice", 4)]
-    );
-    assert_eq!(shard.say("alice", "bob", item(2)), Ok(Status::Expired));
-    assert_eq!(shard.say("alice", "bob", item(3)), Ok(Status::Delivered));
-    assert_eq!(shard.seqs("bob"), [0; 0]);
+    assert_eq!(shard.seqs("bob"), [2, 3]);
+    assert_eq!(shard.ack("bob", 2, 3), Ok((3, false)));
+    assert_eq!(owed(&shard), [delivered("alice", 3)]);
 }
 
 #[test]

@@ -1,11 +1,9 @@
 //! What senders are told: the outbox, receipts and read marks.
 
-use roost_proto::storage::{Inbound, InboundItem, OutboxTrim, Trim, command::Command, outcome};
+use roost_proto::storage::{Inbound, InboundItem, OutboxTrim, command::Command, outcome};
 use roost_proto::v1::{Code, Status};
 
 use super::harness::*;
-use crate::shard::UserFill;
-use crate::shard::read_marks::READS_AHEAD_MAX;
 use crate::shard::receipts::receipt_bytes;
 
 /// Regression test: a watermark of the new queue replaced a watermark of the old queue before the sender had seen that.
@@ -122,82 +120,18 @@ fn read_is_refused_beyond_what_the_device_has() {
     assert_eq!(shard.rows(), before);
 }
 
-/// Regression test: a read mark beyond `delivered_seq` was cut to it, and the sender was never told of the rest.
+/// Regression test: a message for a device that never came back held up the ticks of all senders.
 #[test]
-fn a_read_mark_ahead_of_what_is_delivered_is_told_later() {
+fn an_abandoned_device_holds_up_no_ticks() {
     let mut shard = Shard::new();
     fill(&mut shard, 1..=2);
     shard.add("bob", "laptop");
     fill(&mut shard, 3..=3);
-    // The laptop has acknowledged the third entry. The first two wait for the phone only.
     assert_eq!(shard.ack("bob", 2, 3), Ok((3, false)));
     assert_eq!(shard.done(read("bob", 2, "alice", 3)), Ok(false));
-    assert_eq!(owed(&shard), []);
-    assert_eq!(shard.say("alice", "bob", item(3)), Ok(Status::Delivered));
-    let before = shard.rows();
-    assert_eq!(shard.done(read("bob", 2, "alice", 3)), Ok(false));
-    assert_eq!(shard.rows(), before, "a repeated read mark changes nothing");
-
-    assert_eq!(shard.ack("bob", 1, 1), Ok((1, false)));
-    let read_up_to = |up_to| ("alice".to_owned(), Status::Read, up_to, vec![]);
-    assert_eq!(owed(&shard), [delivered("alice", 1), read_up_to(1)]);
-    assert_eq!(shard.ack("bob", 1, 3), Ok((3, false)));
-    assert_eq!(owed(&shard), [delivered("alice", 3), read_up_to(3)]);
-    assert_eq!(shard.say("alice", "bob", item(3)), Ok(Status::Read));
-    assert!(shard.user("bob").reads_ahead.is_empty());
-}
-
-/// Regression test: a waiting read mark was dropped only when it was itself told to the sender. If another device's
-/// mark told the same before, the waiting mark stayed for ever, and each `Trim` asked for another one. The leader
-/// proposed `Trim` commands without end and did no other chore.
-#[test]
-fn a_read_mark_that_another_device_has_told_ends_the_trimming() {
-    let mut shard = Shard::new();
-    shard.limits.outbox_rows_max = 1;
-    fill(&mut shard, 1..=1);
-    shard.add("bob", "laptop");
-    fill(&mut shard, 2..=2);
-    assert_eq!(shard.ack("bob", 2, 2), Ok((2, false)));
-    assert_eq!(shard.done(read("bob", 2, "alice", 2)), Ok(false));
-    // The outbox has room for the *delivered* receipt, but not for the *read* receipt.
-    assert_eq!(shard.ack("bob", 1, 2), Ok((2, false)));
-    assert_eq!(owed(&shard), [delivered("alice", 2)]);
-    let trim = || Command::Trim(Trim { user: "bob".into() });
-    assert_eq!(shard.done(trim()), Err(Code::Overloaded));
-    shard.pump();
-    assert_eq!(shard.done(read("bob", 1, "alice", 2)), Ok(false));
-    assert_eq!(shard.done(trim()), Ok(false));
-    assert_eq!(shard.read().trims(None, 9).unwrap(), []);
-    assert!(shard.user("bob").reads_ahead.is_empty());
-}
-
-#[test]
-fn read_marks_that_wait_have_a_bound() {
-    let mut shard = Shard::new();
-    fill(&mut shard, 1..=1);
-    shard.add("bob", "laptop");
-    assert_eq!(shard.effects.users, [UserFill::Devices(2)]);
-    fill(&mut shard, 2..=2);
-    assert_eq!(shard.ack("bob", 2, 2), Ok((2, false)));
-    assert_eq!(shard.effects.users, [UserFill::DeliveredAhead(1)]);
-    for sender in 0..READS_AHEAD_MAX {
-        let from = format!("sender{sender}");
-        assert_eq!(shard.done(read("bob", 2, &from, 2)), Ok(false));
-        let fills = [
-            UserFill::ReadMarks(sender as u64 + 1),
-            UserFill::ReadsAhead(sender + 1),
-        ];
-        assert_eq!(shard.effects.users, fills);
-    }
-    let before = shard.rows();
-    assert_eq!(
-        shard.done(read("bob", 2, "alice", 2)),
-        Err(Code::Overloaded)
-    );
-    assert_eq!(shard.rows(), before);
-    assert_eq!(shard.done(read("bob", 2, "sender7", 2)), Ok(false));
-    assert_eq!(shard.ack("bob", 1, 2), Ok((2, false)));
-    assert_eq!(shard.done(read("bob", 2, "alice", 2)), Ok(false));
+    let read = ("alice".to_owned(), Status::Read, 3, vec![]);
+    assert_eq!(owed(&shard), [delivered("alice", 3), read]);
+    assert_eq!(shard.seqs("bob"), [1, 2, 3], "kept for the phone");
 }
 
 /// Regression test, found by the simulation (seed 219): the answer to an acknowledgement skipped an expired message,

@@ -100,68 +100,15 @@ fn entries_that_one_device_has_are_evicted_for_new_messages() {
     assert_eq!(shard.ack("bob", 2, 301), Ok((301, false)));
 }
 
-/// A new device acknowledges everything, while an old device never connects. Entries from before the new device was
-/// added must stay, because no device has them. Later entries must be evicted.
 #[test]
 fn entries_that_no_device_has_are_not_evicted() {
     let mut shard = small();
+    shard.add("bob", "laptop");
     fill(&mut shard, 1..=20);
-    shard.add("bob", "laptop");
-    for start in (21..=320).step_by(20) {
-        fill(&mut shard, start..=start + 19);
-        assert_eq!(shard.ack("bob", 2, start + 19), Ok((start + 19, false)));
-    }
-    let seqs = shard.seqs("bob");
-    assert!(seqs.len() <= 100);
-    assert_eq!(seqs[..20], (1..=20).collect::<Vec<_>>());
-    assert!(seqs[20] > 200);
-
-    // Alice has got *delivered* for exactly the evicted entries, not as a watermark, because earlier entries are
-    // undelivered.
-    let told = shard.outbox().into_iter().flat_map(|(_, item)| {
-        let receipt = receipt(item);
-        assert_eq!(
-            (receipt.status(), receipt.up_to_seq),
-            (Status::Delivered, 0)
-        );
-        receipt.exactly
-    });
-    let told: Vec<u64> = told.flat_map(|range| range.first..=range.last).collect();
-    assert_eq!(told, (21..seqs[20]).collect::<Vec<_>>());
-    assert_eq!(shard.say("alice", "bob", item(21)), Ok(Status::Delivered));
-    assert_eq!(shard.say("alice", "bob", item(20)), Ok(Status::Accepted));
-
-    // The old device connects after all.
-    assert_eq!(shard.ack("bob", 1, 20), Ok((20, false)));
-    assert_eq!(owed(&shard).last(), Some(&delivered("alice", 320)));
-    assert_eq!(shard.ack("bob", 1, 320), Ok((320, false)));
-    assert_eq!(shard.seqs("bob"), [0; 0]);
-}
-
-/// Entries are not evicted while their senders cannot be told. The new message gets a retryable refusal.
-#[test]
-fn nothing_gives_way_before_its_sender_can_be_told() {
-    let mut shard = small();
-    shard.limits.outbox_rows_max = 1;
-    fill(&mut shard, 1..=5);
-    shard.add("bob", "laptop");
-    assert_eq!(shard.say("bob", "alice", item(1)), Ok(Status::Accepted));
-    assert_eq!(shard.ack("alice", 1, 1), Ok((1, false)));
-    let mut position = 5;
-    let refused = loop {
-        position += 1;
-        match shard.say("alice", "bob", item(position)) {
-            Ok(_) => assert_eq!(shard.ack("bob", 2, position), Ok((position, false))),
-            Err(code) => break code,
-        }
-    };
-    assert_eq!(refused, Code::Overloaded);
-    // Each time that the outbox is emptied, one more entry can be evicted.
-    let mut sent_again = (0..3).map(|_| {
-        shard.pump();
-        shard.say("alice", "bob", item(position))
-    });
-    assert!(sent_again.any(|answer| answer.is_ok()));
+    assert_eq!(shard.ack("bob", 2, 20), Ok((20, false)));
+    let mut answers = (21..200).map(|position| shard.say("alice", "bob", item(position)));
+    assert_eq!(answers.find_map(Result::err), Some(Code::SenderQuota));
+    assert_eq!(shard.seqs("bob")[0], 21);
 }
 
 /// Two senders fill a queue of two entries, and the next message is refused.

@@ -58,6 +58,7 @@ pub(super) mod ordinal {
     pub(in super::super) const INVITER_SHARE: u8 = 35;
     pub(in super::super) const SENT_FILE: u8 = 36;
     pub(in super::super) const LOOKUPS: u8 = 37;
+    pub(in super::super) const MESSAGE_ID: u8 = 38;
 }
 
 impl<'a> Key<'a> {
@@ -126,6 +127,7 @@ impl<'a> Key<'a> {
             Self::Text(..) => "place of a text",
             Self::InviterShare(..) => "inviter's share",
             Self::SentFile(..) => "file of a message",
+            Self::MessageId(..) => "id for a webhook",
         }
     }
 
@@ -242,6 +244,13 @@ impl<'a> Key<'a> {
             Self::InviterShare(home, user, inviter) => Writer::state(home, o::INVITER_SHARE)
                 .text(user)
                 .hash(inviter),
+            Self::MessageId(home, user, page, conversation, place) => {
+                Writer::state(home, o::MESSAGE_ID)
+                    .text(user)
+                    .u64(page)
+                    .hash(conversation)
+                    .u64(place)
+            }
             Self::SentFile(home, user, conversation, place) => Writer::state(home, o::SENT_FILE)
                 .text(user)
                 .hash(conversation)
@@ -345,6 +354,7 @@ impl<'a> Key<'a> {
             ordinal::MEDIA => Self::Media(home, r.text()?, r.text()?),
             ordinal::TEXT => Self::Text(home, r.text()?, r.hash()?, r.u64()?, r.flag()?),
             ordinal::INVITER_SHARE => Self::InviterShare(home, r.text()?, r.hash()?),
+            ordinal::MESSAGE_ID => Self::MessageId(home, r.text()?, r.u64()?, r.hash()?, r.u64()?),
             ordinal::SENT_FILE => Self::SentFile(home, r.text()?, r.hash()?, r.u64()?),
             _ => return None,
         })

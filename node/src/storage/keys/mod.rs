@@ -142,6 +142,8 @@ pub enum Key<'a> {
     SentFile(Home, &'a str, UserHash, u64),
     /// State, `R G 37 user`: `storage.Lookups`. From the user's first lookup while the account exists.
     Lookups(Home, &'a str),
+    /// State, `R G 38 user page(8) #conversation place(8)`: `storage.MessageId`, the id under which a webhook gets a message. For two pages of seqs.
+    MessageId(Home, &'a str, u64, UserHash, u64),
 }
 
 /// The parts of a remembered id's key.

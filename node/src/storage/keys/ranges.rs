@@ -110,7 +110,7 @@ pub fn naming_row(key: &Bytes) -> Option<Range<Bytes>> {
 /// Everything that is stored under a user's id. **Each kind of row that belongs to a user must be in this list**: the
 /// erasure of an account deletes these ranges, and an export reads them. The user's own row comes first.
 #[must_use]
-pub fn rows_of_user(home: Home, user: &str) -> [Range<Bytes>; 23] {
+pub fn rows_of_user(home: Home, user: &str) -> [Range<Bytes>; 24] {
     [
         ordinal::USER,
         ordinal::ENTRY,
@@ -135,6 +135,7 @@ pub fn rows_of_user(home: Home, user: &str) -> [Range<Bytes>; 23] {
         ordinal::INVITER_SHARE,
         ordinal::SENT_FILE,
         ordinal::LOOKUPS,
+        ordinal::MESSAGE_ID,
     ]
     .map(|kind| prefix(Writer::state(home, kind).text(user)))
 }

@@ -35,7 +35,7 @@ fn layouts_are_frozen() {
         id: "i",
     };
     let (r, h) = (HOME.replica, HOME);
-    let golden: [(Key<'_>, &str); 46] = [
+    let golden: [(Key<'_>, &str); 47] = [
         (Key::Identity, "01"),
         (Key::Plan, "02"),
         (Key::Replica(r), "03 0000000000000102"),
@@ -165,6 +165,10 @@ fn layouts_are_frozen() {
             Key::SentFile(h, "u", hash("c"), 9),
             "0000000000000102 00000003 24 7500 63000000000000000000000000000000 0000000000000009",
         ),
+        (
+            Key::MessageId(h, "u", 1, hash("c"), 9),
+            "0000000000000102 00000003 26 7500 0000000000000001 63000000000000000000000000000000 0000000000000009",
+        ),
         (Key::Lookups(h, "u"), "0000000000000102 00000003 25 7500"),
     ];
     for (key, hex) in &golden {
@@ -199,7 +203,7 @@ struct Parts {
     status: Status,
 }
 
-const KINDS: u8 = 46;
+const KINDS: u8 = 47;
 
 impl Parts {
     fn key(&self) -> Key<'_> {
@@ -263,6 +267,7 @@ impl Parts {
             43 => Key::InviterShare(h, a, hash(b)),
             44 => Key::SentFile(h, a, hash(b), self.number),
             45 => Key::Lookups(h, a),
+            46 => Key::MessageId(h, a, self.number, hash(b), self.number),
             _ => unreachable!("`kind` is below KINDS"),
         }
     }
@@ -342,6 +347,7 @@ fn logical<'a>(key: &Key<'a>) -> Vec<Part<'a>> {
         Key::Media(h, a, b) => state(h, 33, vec![T(a), T(b)]),
         Key::Text(h, a, b, n, edit) => state(h, 34, vec![T(a), U(b), N(n), N(edit.into())]),
         Key::InviterShare(h, a, b) => state(h, 35, vec![T(a), U(b)]),
+        Key::MessageId(h, a, p, b, n) => state(h, 38, vec![T(a), N(p), U(b), N(n)]),
         Key::SentFile(h, a, b, n) => state(h, 36, vec![T(a), U(b), N(n)]),
     }
 }
@@ -499,7 +505,7 @@ proptest! {
                 | Key::Block(_, u, _) | Key::FormerDevice(_, u, _) | Key::Contact(_, u, _) | Key::Profile(_, u)
                 | Key::Topic(_, u, _) | Key::Item(_, u, ..) | Key::Group(_, u) | Key::Member(_, u, _)
                 | Key::GroupTicks(_, u, _) | Key::Membership(_, u, _) | Key::Media(_, u, _) | Key::Text(_, u, ..)
-                | Key::InviterShare(_, u, _) | Key::SentFile(_, u, ..) | Key::Lookups(_, u) => u == a,
+                | Key::InviterShare(_, u, _) | Key::SentFile(_, u, ..) | Key::Lookups(_, u) | Key::MessageId(_, u, ..) => u == a,
                 _ => false,
             };
             prop_assert_eq!(of_user.iter().any(|range| range.contains(&bytes)), is_of_user);

@@ -16,8 +16,6 @@ struct OfPeer {
     read: Option<Place>,
     /// Incarnation and seqs. The report of an expiry comes before a watermark that covers it.
     expired: Vec<(u64, RangeInclusive<u64>)>,
-    /// Messages delivered ahead of the watermark.
-    ahead: Vec<(u64, RangeInclusive<u64>)>,
 }
 
 impl Marks {
@@ -30,10 +28,7 @@ impl Marks {
         });
         let seqs = |range: &Range| (receipt.incarnation, range.first..=range.last);
         match receipt.status() {
-            Status::Delivered => {
-                peer.delivered = peer.delivered.max(place);
-                peer.ahead.extend(receipt.exactly.iter().map(seqs));
-            }
+            Status::Delivered => peer.delivered = peer.delivered.max(place),
             Status::Read => peer.read = peer.read.max(place),
             Status::Expired => peer.expired.extend(receipt.exactly.iter().map(seqs)),
             _ => return false,
@@ -55,8 +50,7 @@ impl Marks {
         } else if covers(peer.read) {
             Some(Tick::Read)
         } else {
-            let is_delivered = covers(peer.delivered) || peer.ahead.iter().any(names);
-            is_delivered.then_some(Tick::Delivered)
+            covers(peer.delivered).then_some(Tick::Delivered)
         }
     }
 }

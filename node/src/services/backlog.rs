@@ -1,0 +1,300 @@
+//! The entries that wait for a webhook, and the order of its calls. No I/O.
+//!
+//! A call has messages of one chat, and a chat has one call at a time, so order holds per chat.
+//! Chats take turns. The cursor moves only over finished entries, so a stuck chat delays the ticks
+//! of the others, but not their calls.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::time::Duration;
+
+use roost_proto::v1::{Cursor, Entries, Envelope, Kind, ReadMark, Relation};
+use tokio::time::Instant;
+
+use super::payload::{self, Batch};
+
+/// Concurrent calls of one webhook.
+const CALLS_MAX: usize = 16;
+/// Concurrent retries of one webhook, so that stuck chats leave room for the others.
+const RETRIES_MAX: usize = CALLS_MAX / 2;
+/// Concurrent calls that begin with a message of one sender, who can have many groups.
+const SENDER_CALLS_MAX: usize = 2;
+/// Messages in one call of a webhook. After each failure a call has a quarter as many, because the
+/// program may be too slow for more.
+const BATCH_MESSAGES_MAX: usize = 100;
+/// Bytes of their bodies. A single larger message is a call of its own.
+const BATCH_BYTES_MAX: usize = 64 * 1024;
+/// Pause after a chat's first failed call. It doubles with each further one.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Maximum pause between two calls for one chat.
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+pub(super) struct Backlog {
+    /// The end of the received entries.
+    end: Cursor,
+    chats: HashMap<String, Chat>,
+    /// Chats that wait for their turn, and those that wait for a retry.
+    ready: VecDeque<String>,
+    retries: BTreeSet<(Instant, String)>,
+    /// The first sender of each call in progress, by chat.
+    calls: HashMap<String, String>,
+    /// The number of retries among them.
+    retrying: usize,
+    unfinished: BTreeSet<u64>,
+    /// The read mark of each message, by seq, until its acknowledgement is committed.
+    unread: BTreeMap<u64, ReadMark>,
+}
+
+#[derive(Default)]
+struct Chat {
+    waiting: VecDeque<(u64, Envelope)>,
+    failures: u32,
+}
+
+impl Chat {
+    /// Returns the sender of the first waiting message.
+    fn sender(&self) -> &str {
+        self.waiting.front().map_or("", |(_, first)| &first.from)
+    }
+
+    /// Erases the texts that `change` edits or deletes, as the queue has done with its entries.
+    fn withdraw(&mut self, change: &Envelope, incarnation: u64) {
+        let Some(about) = change.about.as_deref().filter(|about| about.withdraws()) else {
+            return;
+        };
+        let target = about.place.unwrap_or_default();
+        for (seq, envelope) in &mut self.waiting {
+            let is_target = if envelope.group.is_empty() {
+                *seq == target.seq && [0, incarnation].contains(&target.incarnation)
+            } else {
+                envelope.place.is_some_and(|place| place.seq == target.seq)
+            };
+            let is_earlier_edit = envelope.about.as_deref().is_some_and(|about| {
+                about.relation() == Relation::Edit
+                    && about.place.unwrap_or_default().seq == target.seq
+            });
+            if is_target || is_earlier_edit {
+                envelope.body.clear();
+                envelope.is_withdrawn = true;
+            }
+        }
+    }
+}
+
+impl Backlog {
+    /// Adds the next entries of the queue. Notices and copies are finished at once.
+    pub(super) fn add(&mut self, entries: Entries) {
+        let seqs = entries.entries.iter().map(|entry| entry.seq);
+        let seqs = seqs.chain(entries.skipped.iter().map(|range| range.last));
+        let incarnation = entries.incarnation;
+        let seq = seqs.fold(self.end.seq, u64::max);
+        self.end = Cursor { incarnation, seq };
+        for entry in entries.entries {
+            let is_received = |it: &Envelope| it.kind() != Kind::Notice && it.to.is_empty();
+            let (seq, Some(envelope)) = (entry.seq, entry.envelope.filter(is_received)) else {
+                continue;
+            };
+            let name = payload::chat(&envelope).to_owned();
+            let mark = ReadMark {
+                from: name.clone(),
+                up_to: Some(Cursor { incarnation, seq }),
+                place: envelope.place,
+            };
+            self.unread.insert(seq, mark);
+            self.unfinished.insert(seq);
+            let chat = self.chats.entry(name.clone()).or_default();
+            if chat.waiting.is_empty() {
+                self.ready.push_back(name);
+            }
+            chat.withdraw(&envelope, incarnation);
+            chat.waiting.push_back((seq, envelope));
+        }
+    }
+
+    /// Returns the next call that may start. The caller reports its end to [`Backlog::finish`].
+    pub(super) fn start(&mut self, now: Instant) -> Option<Batch> {
+        while self.retry_at().is_some_and(|at| at <= now) {
+            self.ready.extend(self.retries.pop_first().map(|it| it.1));
+        }
+        if self.calls.len() == CALLS_MAX {
+            return None;
+        }
+        let index = self.ready.iter().position(|name| self.may_start(name))?;
+        let name = self.ready.remove(index)?;
+        let (chat, mut bytes) = (&self.chats[&name], 0);
+        self.calls.insert(name.clone(), chat.sender().to_owned());
+        self.retrying += usize::from(chat.failures > 0);
+        let next = chat.waiting.iter().map(|(_, envelope)| envelope);
+        let next = next.take(BATCH_MESSAGES_MAX >> (2 * chat.failures.min(3)));
+        let next = next.enumerate().take_while(|(index, envelope)| {
+            bytes += envelope.body.len();
+            *index == 0 || bytes <= BATCH_BYTES_MAX
+        });
+        let envelopes = next.map(|(_, envelope)| envelope.clone()).collect();
+        Some(Batch {
+            chat: name,
+            envelopes,
+        })
+    }
+
+    fn may_start(&self, name: &str) -> bool {
+        let chat = &self.chats[name];
+        let own = self.calls.values().filter(|it| *it == chat.sender());
+        own.count() < SENDER_CALLS_MAX && (chat.failures == 0 || self.retrying < RETRIES_MAX)
+    }
+
+    /// Records the end of a call.
+    pub(super) fn finish(&mut self, batch: Batch, has_succeeded: bool, now: Instant) {
+        let chat = self.chats.get_mut(&batch.chat);
+        let chat = chat.expect("a chat stays while it has a call");
+        self.calls.remove(&batch.chat);
+        self.retrying -= usize::from(chat.failures > 0);
+        if !has_succeeded {
+            let pause = RETRY_PAUSE * (1 << chat.failures.min(16));
+            chat.failures += 1;
+            self.retries
+                .insert((now + pause.min(RETRY_PAUSE_MAX), batch.chat));
+            return;
+        }
+        chat.failures = 0;
+        for (seq, _) in chat.waiting.drain(..batch.envelopes.len()) {
+            self.unfinished.remove(&seq);
+        }
+        if chat.waiting.is_empty() {
+            self.chats.remove(&batch.chat);
+        } else {
+            self.ready.push_back(batch.chat);
+        }
+    }
+
+    /// Returns when the next retry is due.
+    pub(super) fn retry_at(&self) -> Option<Instant> {
+        self.retries.first().map(|(at, _)| *at)
+    }
+
+    /// Returns the cursor up to which all entries are finished.
+    pub(super) fn finished(&self) -> Cursor {
+        let seq = self.unfinished.first().map_or(self.end.seq, |seq| seq - 1);
+        Cursor { seq, ..self.end }
+    }
+
+    /// Returns a read mark for each chat with messages up to a committed acknowledgement.
+    pub(super) fn take_read_marks(&mut self, acked_seq: u64) -> Vec<ReadMark> {
+        let rest = self.unread.split_off(&(acked_seq + 1));
+        let marks = std::mem::replace(&mut self.unread, rest).into_values();
+        let last: HashMap<_, _> = marks.map(|mark| (mark.from.clone(), mark)).collect();
+        last.into_values().collect()
+    }
+
+    /// Whether every message is finished and acknowledged.
+    pub(super) fn is_empty(&self) -> bool {
+        self.unfinished.is_empty() && self.unread.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use roost_proto::v1::{Entry, Reference};
+
+    use super::*;
+
+    fn backlog(senders: impl IntoIterator<Item = String>) -> Backlog {
+        backlog_of(senders.into_iter().map(|from| Envelope {
+            from,
+            ..Envelope::default()
+        }))
+    }
+
+    fn backlog_of(envelopes: impl IntoIterator<Item = Envelope>) -> Backlog {
+        let entry = |(seq, envelope)| Entry {
+            seq,
+            envelope: Some(envelope),
+        };
+        let mut backlog = Backlog::default();
+        backlog.add(Entries {
+            entries: (1..).zip(envelopes).map(entry).collect(),
+            ..Entries::default()
+        });
+        backlog
+    }
+
+    fn text(from: &str, group: &str, seq: u64) -> Envelope {
+        Envelope {
+            from: from.to_owned(),
+            group: group.to_owned(),
+            place: Some(Cursor {
+                seq,
+                ..Cursor::default()
+            }),
+            body: "secret".into(),
+            ..Envelope::default()
+        }
+    }
+
+    #[test]
+    fn the_groups_of_one_sender_leave_room_for_other_senders() {
+        let groups = (0..2 * CALLS_MAX).map(|number| text("eve", &format!("group.{number}"), 1));
+        let mut backlog = backlog_of(groups.chain([text("ann", "", 1)]));
+        let calls = std::iter::from_fn(|| backlog.start(Instant::now()));
+        let chats: Vec<_> = calls.map(|batch| batch.chat).collect();
+        assert_eq!(chats, ["group.0", "group.1", "ann"]);
+    }
+
+    #[test]
+    fn edited_and_deleted_texts_leave_the_backlog() {
+        for (group, first_seq) in [("", 1), ("group.team", 71)] {
+            let message = |offset: u64| text("ann", group, first_seq + offset);
+            let change = |offset, relation: Relation| Envelope {
+                about: Some(Box::new(Reference {
+                    relation: relation.into(),
+                    place: message(0).place,
+                    ..Reference::default()
+                })),
+                ..message(offset)
+            };
+            let (edit, deletion) = (change(2, Relation::Edit), change(3, Relation::Deletion));
+            let mut backlog = backlog_of([message(0), message(1), edit, deletion]);
+            let envelopes = backlog.start(Instant::now()).unwrap().envelopes;
+            let erased = envelopes
+                .iter()
+                .map(|it| it.is_withdrawn && it.body.is_empty());
+            assert_eq!(erased.collect::<Vec<_>>(), [true, false, true, false]);
+        }
+    }
+
+    #[test]
+    fn the_cursor_waits_for_a_stuck_chat_and_other_chats_do_not() {
+        let now = Instant::now();
+        let mut backlog = backlog(["bob", "ann", "bob", "ann"].map(str::to_owned));
+        let (bob, ann) = (backlog.start(now).unwrap(), backlog.start(now).unwrap());
+        assert!(backlog.start(now).is_none());
+        backlog.finish(ann, false, now);
+        backlog.finish(bob, true, now);
+        assert_eq!(backlog.finished().seq, 1);
+        assert_eq!(backlog.take_read_marks(1).len(), 1);
+        assert!(backlog.start(now).is_none());
+        let ann = backlog.start(now + RETRY_PAUSE).unwrap();
+        backlog.finish(ann, true, now);
+        assert_eq!(backlog.finished().seq, 4);
+        assert_eq!(backlog.take_read_marks(4).len(), 2);
+        assert!(backlog.is_empty());
+    }
+
+    #[test]
+    fn failing_chats_take_half_of_the_calls_at_most() {
+        let now = Instant::now();
+        let mut backlog = backlog((0..2 * CALLS_MAX).map(|number| number.to_string()));
+        let first: Vec<_> = std::iter::from_fn(|| backlog.start(now)).collect();
+        assert_eq!(first.len(), CALLS_MAX);
+        for batch in first {
+            backlog.finish(batch, false, now);
+        }
+        while let Some(fresh) = backlog.start(now) {
+            backlog.finish(fresh, true, now);
+        }
+        let retries = std::iter::from_fn(|| backlog.start(now + RETRY_PAUSE));
+        assert_eq!(retries.count(), RETRIES_MAX);
+    }
+}
