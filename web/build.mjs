@@ -1,8 +1,8 @@
 // Builds the client library and the chat: `node build.mjs OUTPUT-DIRECTORY`. Nodes serve both, so that pages and programs get the
-// library that fits the cluster: `client.js` and `roost-chat.js` for pages, and `roost-client.tgz` for npm.
+// library that fits the cluster: `client.js` and `roost-chat.js` for pages, and `roost-client-VERSION.tgz` for npm.
 import { execFileSync } from 'node:child_process'
 import { createHash } from 'node:crypto'
-import { cpSync, mkdirSync, readdirSync, readFileSync, renameSync, rmSync, writeFileSync } from 'node:fs'
+import { cpSync, mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { join, resolve } from 'node:path'
 import { gzipSync } from 'node:zlib'
 import { build } from 'esbuild'
@@ -46,11 +46,15 @@ await build({ entryPoints: { client: 'client/src/index.ts' }, outdir: out, ...mo
 await build({ entryPoints: { push: 'chat/src/push.ts' }, outdir: out, ...module, format: 'iife' })
 rmSync('client/dist', { recursive: true, force: true })
 run('tsc', ['-p', 'tsconfig.dist.json'], 'client')
+// Of these two dependencies, only a few functions are used.
+const inlined = ['client/dist/app_ids.js', 'client/dist/core/images.js']
+await build({ entryPoints: inlined, outdir: 'client/dist', allowOverwrite: true, bundle: true, format: 'esm', logLevel: 'warning' })
 await buildElement(join(out, 'roost-chat.js'))
 cpSync(join(out, 'roost-chat.js'), 'client/dist/roost-chat.js')
-writeFileSync('client/dist/roost-chat.d.ts', 'export {}\n')
+cpSync('chat/src/element/roost-chat.d.ts', 'client/dist/roost-chat.d.ts')
 const packed = execFileSync('npm', ['pack', '--json', '--ignore-scripts', '--pack-destination', resolve(out)], { cwd: 'client', env })
-renameSync(join(out, JSON.parse(packed)[0].filename), join(out, 'roost-client.tgz'))
+// A lockfile needs the name with the version, whose content stays the same after an upgrade or is gone.
+cpSync(join(out, JSON.parse(packed)[0].filename), join(out, 'roost-client.tgz'))
 
 let bytes = 0
 for (const file of readdirSync(out).filter((file) => !file.endsWith('.tgz'))) {

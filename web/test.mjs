@@ -5,7 +5,8 @@ import { build } from 'esbuild'
 
 const directory = 'client/tests'
 const entries = readdirSync(directory).filter((file) => file.endsWith('.test.ts'))
-const outdir = 'node_modules/.tests'
+// Node.js skips test files below node_modules.
+const outdir = 'bundled-tests'
 rmSync(outdir, { recursive: true, force: true })
 await build({
   entryPoints: entries.map((file) => `${directory}/${file}`),

@@ -6,7 +6,7 @@
 import { existsSync } from 'node:fs'
 import { createInterface } from 'node:readline'
 import tls from 'node:tls'
-import { open, openLog, ROOST_CHAT, textOf } from 'roost-client/node'
+import { open, openSqlite, ROOST_CHAT, textOf } from 'roost-client/node'
 
 const { path, nodes, credentials, chat } = JSON.parse(process.env.ROOST_DEVICE)
 
@@ -16,7 +16,7 @@ tls.checkServerIdentity = () => undefined
 if (!existsSync(path)) {
   const { user, device, device_name: deviceName, key } = credentials
   const account = { user, device, deviceName, key: Buffer.from(key, 'base64') }
-  const store = await openLog(path)
+  const store = openSqlite(path)
   await store.write(async (rows) => rows.put('values', { name: 'account', value: account }))
   store.close()
 }

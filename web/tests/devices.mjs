@@ -51,7 +51,7 @@ async function secondDevice(ann, bob) {
   const laptop = await Person.arrive('Ann', ann.phone, url)
   await laptop.checkAccess()
   await laptop.press('Yes, add this browser Your other devices stay signed in.')
-  await laptop.fill('Phone number, with its country code', ann.phone)
+  await laptop.fill('Phone number', ann.phone)
   await laptop.fill('Code', await ann.linkCode())
   await laptop.checkAccess()
   await laptop.press('Continue')

@@ -32,11 +32,10 @@ await play(async () => {
   const [ann, bob] = await annAndBob()
 
   writeFileSync(path.join(home, 'bot.mjs'), printed('bot.mjs'))
-  const install = ['install', '--no-audit', '--no-fund', '--prefix', home, `${url}/roost-client.tgz`]
+  const [archive] = /roost-client-\d\S+\.tgz/.exec(page)
+  const install = ['install', '--no-audit', '--no-fund', '--prefix', home, `${url}/${archive}`]
   assert.equal(spawnSync('npm', install, { stdio: ['ignore', 'ignore', 'inherit'] }).status, 0)
-  // Before version 22, Node.js has no WebSocket without this.
-  const options = globalThis.WebSocket ? [] : ['--experimental-websocket']
-  bot = spawn('node', [...options, 'bot.mjs', url, ann.phone, await codeOf(ann)], { cwd: home, stdio: ['ignore', 'inherit', 'inherit'] })
+  bot = spawn('node', ['bot.mjs', url, ann.phone, await codeOf(ann)], { cwd: home, stdio: ['ignore', 'inherit', 'inherit'] })
 
   for (const file of ['page.html', 'page.js']) writeFileSync(path.join(served, file), printed(file))
   const code = await codeOf(bob)

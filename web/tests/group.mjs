@@ -19,7 +19,7 @@ await play(async () => {
   await ann.press('Create a group of 2')
   await ann.sees('Bob, you')
   await ann.say('Welcome')
-  await bob.open('Kitchen table')
+  await bob.accept('Kitchen table')
   await ann.ticks('Welcome', 'Read')
   await ann.choose('Welcome', 'Who has it')
   await ann.page.waitForSelector('section[aria-label="Read"] ::-p-text(Bob)')

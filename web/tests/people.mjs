@@ -214,9 +214,8 @@ export class Person {
       await new Promise((resolve) => (files.onsuccess = resolve))
       database.close()
       return Promise.all(
-        files.result.map(async ({ content }) => {
-          const { width, height } = await createImageBitmap(content)
-          const bytes = new Uint8Array(await content.arrayBuffer())
+        files.result.map(async ({ bytes }) => {
+          const { width, height } = await createImageBitmap(new Blob([bytes]))
           return { width, height, bytes: btoa(bytes.reduce((text, byte) => text + String.fromCharCode(byte), '')) }
         }),
       )

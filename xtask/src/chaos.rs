@@ -64,6 +64,9 @@ fn prepare(workspace: &Workspace, options: &[&str]) -> Result<Command> {
     let binaries = story::build(workspace, &["roost", "chaos"], &FEATURES)?;
     let mut chaos = Command::new(binaries.join("chaos"));
     chaos.args(options).env("ROOST_BIN", binaries.join("roost"));
+    if !options.contains(&"--list") {
+        chaos.env("PATH", packages::path_with_node(&workspace.target)?);
+    }
     // The matrix is a file of the checkout.
     chaos.current_dir(&workspace.root);
     let says = |name: &str| {

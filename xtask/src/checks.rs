@@ -20,7 +20,7 @@ use crate::help;
 use crate::next;
 use crate::packages::{
     ensure_browser, ensure_javascript, ensure_openssl, ensure_prometheus, ensure_proxies,
-    ensure_python, ensure_strace, ensure_xmpp_clients, is_root,
+    ensure_python, ensure_strace, ensure_xmpp_clients, is_root, path_with_node,
 };
 use crate::rocksdb;
 use crate::web;
@@ -244,6 +244,7 @@ fn process_tests(
     tests.envs(seed.map(|seed| (SEED_VARIABLE, seed.to_string())));
     tests.env("ROOST_BIN", workspace.binaries().join("roost"));
     tests.env("ROOST_WEB", web::build(workspace)?);
+    tests.env("PATH", path_with_node(&workspace.target)?);
     run(choose(&mut tests, &integration))
 }
 

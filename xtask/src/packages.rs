@@ -4,12 +4,12 @@
 //! As root on Debian or Ubuntu it installs what is missing; otherwise it prints the command and stops.
 
 use std::env;
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 
 use crate::workspace::{output, run};
 
@@ -55,25 +55,67 @@ pub(crate) fn ensure_python() -> Result<()> {
 /// As [`ensure`].
 pub(crate) fn ensure_javascript() -> Result<()> {
     ensure_command("node", &["--version"], "nodejs")?;
-    let version = output(Command::new("node").args(["--print", "process.versions.node"]))?;
-    let numbers = version
-        .split('.')
-        .map_while(|number| number.parse::<u32>().ok());
     ensure!(
-        numbers.ge([20, 11]),
-        "Node.js {} is too old: install 20.11 or later from nodejs.org",
-        version.trim()
+        has_node([20, 19]),
+        "Node.js is too old: install version 22 from nodejs.org"
     );
     ensure_command("npm", &["--version"], "npm")
 }
 
-/// Makes sure that there is a browser for the test of the chat.
+/// Returns a value for `PATH` with a Node.js that has SQLite, which the SDK for Node.js needs. If
+/// the installed one is older, version 22 is installed below `target`: from conda-forge if
+/// `micromamba` exists, and from npm otherwise.
+///
+/// # Errors
+///
+/// When there is no such version, and none can be installed from here.
+pub(crate) fn path_with_node(target: &Path) -> Result<OsString> {
+    let path = env::var_os("PATH").unwrap_or_default();
+    if has_node([22, 13]) {
+        return Ok(path);
+    }
+    let home = target.join("nodejs-22");
+    if !home.join("bin/node").exists() {
+        let mut conda = Command::new("micromamba");
+        conda.args([
+            "create",
+            "--quiet",
+            "--yes",
+            "-c",
+            "conda-forge",
+            "nodejs=22",
+        ]);
+        let mut npm = Command::new("npm");
+        npm.args(["install", "--global", "--no-audit", "--no-fund", "node@22"]);
+        run(conda.arg("--prefix").arg(&home))
+            .or_else(|_| run(npm.arg("--prefix").arg(&home)))
+            .context("the tests need Node.js 22.13 or later: install it from nodejs.org")?;
+    }
+    let directories = [home.join("bin")].into_iter();
+    Ok(env::join_paths(directories.chain(env::split_paths(&path)))?)
+}
+
+fn has_node(at_least: [u32; 2]) -> bool {
+    let version = output(Command::new("node").args(["--print", "process.versions.node"]));
+    let version = version.unwrap_or_default();
+    let numbers = version.split('.').map_while(|it| it.parse::<u32>().ok());
+    numbers.ge(at_least)
+}
+
+/// Makes sure that Chromium, Firefox and WebKit are installed for the tests of the web app.
 ///
 /// # Errors
 ///
 /// As [`ensure`].
 pub(crate) fn ensure_browser() -> Result<()> {
-    ensure_command("chromium", &["--version"], "chromium")
+    ensure_command("chromium", &["--version"], "chromium")?;
+    ensure_command("firefox-esr", &["--version"], "firefox-esr")?;
+    let webkit = [
+        ("webkit2gtk-driver", "/usr/bin/WebKitWebDriver"),
+        ("xvfb", "/usr/bin/Xvfb"),
+    ];
+    let missing = webkit.iter().filter(|(_, file)| !Path::new(file).exists());
+    install(&missing.map(|(package, _)| *package).collect::<Vec<_>>())
 }
 
 /// Makes sure that there are small XMPP clients that were not written for Roost, and a terminal for one of them.

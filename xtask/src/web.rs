@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 
-use crate::packages::ensure_javascript;
+use crate::packages::{ensure_javascript, path_with_node};
 use crate::workspace::{Workspace, run};
 
 /// The chat, and the library that it is built on.
@@ -44,5 +44,6 @@ pub(crate) fn build(workspace: &Workspace) -> Result<PathBuf> {
 pub(crate) fn test(workspace: &Workspace) -> Result<()> {
     build(workspace)?;
     let mut tests = std::process::Command::new("node");
+    tests.env("PATH", path_with_node(&workspace.target)?);
     run(tests.arg("test.mjs").current_dir(workspace.root.join(CHAT)))
 }

@@ -575,8 +575,7 @@ async fn the_sdk_sends_again_what_the_backup_lacks() -> Result<()> {
     words.push(lab.cluster.node(1).web_url());
     let step = async |step: &str| {
         let mut node = Command::new("node");
-        node.args(["--experimental-websocket", "--no-warnings", PROGRAM])
-            .args(&words);
+        node.args(["--no-warnings", PROGRAM]).args(&words);
         let mut child = node
             .stdin(std::process::Stdio::piped())
             .kill_on_drop(true)

@@ -144,6 +144,22 @@ async fn tabs_and_devices_in_a_browser() -> Result<()> {
     play("devices.mjs", &built()?, Path::new("")).await
 }
 
+/// Goal: the core of the web app works in each browser engine, also against a hostile sender.
+#[tokio::test]
+async fn the_web_app_works_in_chromium() -> Result<()> {
+    play("engines.mjs", &built()?, Path::new("chromium")).await
+}
+
+#[tokio::test]
+async fn the_web_app_works_in_firefox() -> Result<()> {
+    play("engines.mjs", &built()?, Path::new("firefox")).await
+}
+
+#[tokio::test]
+async fn the_web_app_works_in_webkit() -> Result<()> {
+    play("engines.mjs", &built()?, Path::new("webkit")).await
+}
+
 /// Goal: the bot and the page of `docs/WEB.md` run as printed. Method: they answer each other, next to the chats of their people.
 #[tokio::test]
 async fn the_examples_for_the_web_run() -> Result<()> {

@@ -1,11 +1,11 @@
 /** The app: the first minutes of a new device, or its chats. */
 
-import { type ReactNode, useEffect, useState, useSyncExternalStore } from 'react'
+import { lazy, type ReactNode, Suspense, useEffect, useState, useSyncExternalStore } from 'react'
 import { Chats } from './chats/chats'
 import { Brand } from './parts/icon'
 import { type Place, usePlace } from './place'
 import { usePresence } from './presence'
-import { useChats, useRoost, useTyping } from './roost'
+import { useChats, useConnection, useRoost, useTyping } from './roost'
 import { About } from './rooms/about'
 import { Forward } from './rooms/forward'
 import { Join, Readers } from './rooms/group'
@@ -15,6 +15,8 @@ import { Blocked, Devices, LinkDevice, Lock, Settings } from './rooms/settings'
 import { Start } from './start/start'
 import { Talk } from './talk/talk'
 import { dayOf, words } from './words'
+
+const Viewer = lazy(() => import('./talk/viewer'))
 
 const ROOMS = {
   new: NewChat,
@@ -33,7 +35,9 @@ export function App(): ReactNode {
     (tell) => roost.subscribe((change) => change.is === 'account' && tell()),
     () => roost.account,
   )
-  return account ? <Panes /> : <Start />
+  useConnection()
+  const isSigningIn = usePlace().is === 'signIn' && roost.isRemoved
+  return account && !isSigningIn ? <Panes /> : <Start />
 }
 
 export function Panes(): ReactNode {
@@ -44,14 +48,14 @@ export function Panes(): ReactNode {
   useNewDay()
   const third = thirdOf(place)
   return (
-    <div className={third ? 'app three' : 'app'} data-shows={third ? 'third' : place.is === 'chat' ? 'talk' : 'side'}>
+    <div className={third ? 'app three' : 'app'} data-shows={third ? 'third' : place.is === 'chat' || place.is === 'picture' ? 'talk' : 'side'}>
       {!IS_ELEMENT && <Title />}
       <nav className="side" aria-label={words.chats}>
         {roomOf(place) ?? <Chats current={chat} isArchive={place.is === 'chats' && place.isArchive} typing={typing} />}
       </nav>
       <main className="pane">
         {chat ? (
-          <Talk key={chat} chat={chat} at={place.is === 'chat' ? place.at : undefined} typing={typing[chat]} />
+          <Talk key={chat} chat={chat} at={place.is === 'chat' ? place.at : undefined} typing={typing.get(chat)} />
         ) : (
           <div className="talk">
             <div className="blank">
@@ -64,6 +68,7 @@ export function Panes(): ReactNode {
         )}
       </main>
       {third && <aside className="third">{third}</aside>}
+      <Suspense>{place.is === 'picture' && <Viewer chat={place.chat} order={place.order} />}</Suspense>
     </div>
   )
 }
@@ -71,7 +76,7 @@ export function Panes(): ReactNode {
 /** What takes the place of the chats. */
 function roomOf(place: Place): ReactNode {
   if (place.is === 'forward') return <Forward chat={place.chat} order={place.order} />
-  if (place.is === 'join') return <Join group={place.group} code={place.code} />
+  if (place.is === 'join') return <Join group={place.group} code={place.code} name={place.name} />
   const Room = place.is === 'room' ? ROOMS[place.room] : undefined
   return Room && <Room />
 }
@@ -91,7 +96,7 @@ function Title(): ReactNode {
   return null
 }
 
-/** Draws the app again when "Today" has become "Yesterday". */
+/** Draws the app again when "Today" has become "Yesterday", or the time zone has changed. */
 function useNewDay(): void {
   const [, setDay] = useState(dayOf(Date.now()))
   useEffect(() => {

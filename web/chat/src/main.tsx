@@ -3,6 +3,7 @@ import { open } from 'roost-client'
 import { App } from './app'
 import { homeUrl, storageName } from './home'
 import { showWhileHidden } from './notices'
+import { ErrorBoundary } from './parts/error_boundary'
 import { Device } from './roost'
 import { keepFiles } from './update'
 import { nameLanguage, words } from './words'
@@ -20,7 +21,9 @@ const roost = await open({ name: storageName('roost'), home: homeUrl() }).catch(
 showWhileHidden(roost)
 createRoot(root).render(
   <Device value={roost}>
-    <App />
+    <ErrorBoundary>
+      <App />
+    </ErrorBoundary>
   </Device>,
 )
 

@@ -1,23 +1,44 @@
 /** How people and groups are called. */
 
-import { isAppUser, isGroup, type Person, ROOST_CHAT } from 'roost-client'
+import { appIdOf, isAppUser, isGroup, isService, type Person, ROOST_CHAT } from 'roost-client'
 import { words } from './words'
 
 export const isPerson = (id: string): boolean => !isGroup(id) && id !== ROOST_CHAT
 
-/** What people call a person or group: its name, or the number. */
+/**
+ * Returns the name of a person, group or service. Anybody can choose any name, so somebody who is not a contact, or whose name is
+ * ambiguous, is shown with their number or id first, and their name after a tilde.
+ */
 export function nameOf(id: string, person: Person | undefined): string {
   if (id === ROOST_CHAT) return 'Roost'
-  if (isAppUser(id)) return person?.name || (person ? words.noName : '…')
-  return person?.name || (isGroup(id) ? words.newGroup : spaced(id))
+  if (isGroup(id)) return person?.name || words.unnamedGroup
+  if (!person?.name) return addressOf(id)
+  // The isolate keeps a name in another direction from moving ahead of the number.
+  return isKnownByName(id, person) ? person.name : `\u200e${addressOf(id)} ~\u2068${person.name}\u2069`
 }
 
-/** How a sentence names a chat: the first name of a person, or the whole name of a group. */
+/** How a sentence names a chat: the first name of a contact, the number of a stranger, or the whole name of a group. */
 export function shortNameOf(id: string, person: Person | undefined): string {
-  const name = nameOf(id, person)
+  if (!isPerson(id) || isService(id)) return nameOf(id, person)
+  if (!person?.name || !isKnownByName(id, person)) return addressOf(id)
   // Titles end with a dot.
-  const first = name.split(/\s+/).find((part) => /^\p{L}.*[^.]$/u.test(part))
-  return isGroup(id) || !person?.name ? name : (first ?? name)
+  return person.name.split(/\s+/).find((part) => /^\p{L}.*[^.]$/u.test(part)) ?? person.name
+}
+
+export const isTrusted = (id: string, person: Person | undefined): boolean => isService(id) || Boolean(person?.isContact || person?.sees)
+
+function isKnownByName(id: string, person: Person): boolean {
+  const isReserved = [words.you.toLowerCase(), 'roost'].includes(person.name.normalize('NFKD').toLowerCase().replace(/\P{L}/gu, ''))
+  return isService(id) || (isTrusted(id, person) && !person.isNameShared && !isReserved)
+}
+
+/** Returns what identifies a person: a phone number, or the id of an app's user. */
+export const fullAddressOf = (id: string): string => (isAppUser(id) ? `#${appIdOf(id)}` : spaced(id))
+
+/** Of a long generated id, such as a UUID, only the end is shown, so that the name has room. */
+function addressOf(id: string): string {
+  const full = fullAddressOf(id)
+  return isAppUser(id) && full.length > 20 && !full.includes('@') ? `#…${full.slice(-8)}` : full
 }
 
 /** A country code has one, two or three digits (ITU-T E.164). */

@@ -1,6 +1,7 @@
 /** Notifications: from a hidden page, and from the service worker in push.ts while no page is open. */
 
-import { type ChatEntry, PushService, type Roost, textOf } from 'roost-client'
+import { type ChatEntry, isGroup, PushService, type Roost } from 'roost-client'
+import { previewText } from './excerpt'
 import { homeUrl, storageName } from './home'
 import { nameOf } from './names'
 import { words } from './words'
@@ -8,6 +9,10 @@ import { words } from './words'
 /** What a click on a notification needs. */
 export interface NoticeData {
   chat: string
+  /** The order of the message that is shown. */
+  order: number
+  /** Its text at that time. */
+  text: string
 }
 
 /** The worker's scope has no pages, so that it has no part in loading the app. */
@@ -16,13 +21,25 @@ const SCOPE = 'push/'
 const knownKey = (): string => storageName('roost-push')
 
 /** Shows the last message of a chat. A newer one takes its place. */
-export async function notify(registration: ServiceWorkerRegistration, chat: ChatEntry): Promise<void> {
+export async function notify(registration: ServiceWorkerRegistration, roost: Roost, chat: ChatEntry): Promise<void> {
   const { id, person, lastMessage, isMuted } = chat
   if (!lastMessage || lastMessage.isMine || isMuted) return
-  const { content } = lastMessage
-  const body = textOf(content) || (content.is === 'file' ? words.photo : '')
-  const data: NoticeData = { chat: id }
-  if (body) await registration.showNotification(nameOf(id, person), { body, tag: id, data, icon: 'icon.svg' })
+  const body = previewText(lastMessage.content)
+  const data: NoticeData = { chat: id, order: lastMessage.order, text: body }
+  if (!body) return
+  // Anybody can give a group any name.
+  const author = isGroup(id) ? `${nameOf(lastMessage.author, (await roost.chat(lastMessage.author)).person)}: ` : ''
+  const title = isGroup(id) && chat.isAsking ? `${words.request} ${nameOf(id, person)}` : nameOf(id, person)
+  await registration.showNotification(title, { body: author + body, tag: id, data, icon: 'icon.svg' })
+}
+
+/** Closes the notifications whose message was deleted or edited. */
+export async function closeOutdated(registration: ServiceWorkerRegistration, roost: Roost): Promise<void> {
+  for (const shown of await registration.getNotifications()) {
+    const data = shown.data as NoticeData | null
+    const [message] = data ? await roost.messagesFrom(data.chat, data.order, 1) : []
+    if (data && (message?.order !== data.order || previewText(message.content) !== data.text)) shown.close()
+  }
 }
 
 const registered = async (): Promise<ServiceWorkerRegistration | undefined> => {
@@ -85,14 +102,15 @@ export function showWhileHidden(roost: Roost): void {
     .then(async (areOn) => areOn && (await subscribe(roost)))
     .catch(console.warn)
   roost.subscribe(async (change) => {
-    if (change.is !== 'changed' || !document.hidden) return
+    if (change.is !== 'changed') return
     const registration = (await areOn()) ? await registered() : undefined
-    if (!registration) return
+    if (registration) await closeOutdated(registration, roost)
+    if (!registration || !document.hidden) return
     for (const id of change.chats) {
       const chat = await roost.chat(id)
       if (chat.unread === 0 || shown.get(id) === chat.last) continue
       shown.set(id, chat.last ?? 0)
-      await notify(registration, chat)
+      await notify(registration, roost, chat)
     }
   })
 }

@@ -1,6 +1,7 @@
 /** Where the person is in the app. It is the address behind `#`, so that the back button works and a reload stays there. */
 
 import { useSyncExternalStore } from 'react'
+import { isGroup } from 'roost-client'
 
 export type Place =
   | { is: 'chats'; isArchive: boolean }
@@ -8,8 +9,9 @@ export type Place =
   | { is: 'chat'; chat: string; at?: number }
   | { is: 'about'; chat: string }
   | { is: 'room'; room: Room }
-  | { is: 'forward' | 'readers'; chat: string; order: number }
-  | { is: 'join'; group: string; code: string }
+  | { is: 'signIn' }
+  | { is: 'forward' | 'readers' | 'picture'; chat: string; order: number }
+  | { is: 'join'; group: string; code: string; name: string }
 
 const ROOMS = ['new', 'group', 'settings', 'devices', 'link', 'lock', 'blocked', 'delete'] as const
 
@@ -19,6 +21,9 @@ export const chatAddress = (chat: string, at?: number): string => `#chat/${encod
 export const aboutAddress = (chat: string): string => `#about/${encodeURIComponent(chat)}`
 export const forwardAddress = (chat: string, order: number): string => `#forward/${encodeURIComponent(chat)}/${order}`
 export const readersAddress = (chat: string, order: number): string => `#readers/${encodeURIComponent(chat)}/${order}`
+export const pictureAddress = (chat: string, order: number): string => `#picture/${encodeURIComponent(chat)}/${order}`
+export const joinAddress = (group: string, code: string, name: string): string => `#join/${group}/${code}/${encodeURIComponent(name).replace(/[.!'()*~]/g, (sign) => `%${sign.charCodeAt(0).toString(16)}`)}`
+export const SIGN_IN_ADDRESS = '#sign-in'
 export const roomAddress = (room: Room): string => `#${room}`
 
 /** What the camera of a new device opens. The part behind # stays in the browser. */
@@ -26,7 +31,7 @@ export const linkAddress = (user: string, code: string): string => `${location.o
 
 /** The number and code of such an address, if this page was opened with one. */
 export function linkOffered(): { user: string; code: string } | undefined {
-  const [kind, user, code] = location.hash.slice(1).split('/')
+  const [kind, user, code] = location.hash.slice(1).split('/').map(decoded)
   return kind === 'add' && user && code ? { user, code } : undefined
 }
 
@@ -70,12 +75,26 @@ function listenInside(tell: () => void): () => void {
   return () => listeners.delete(tell)
 }
 
+/** A link may be cut off in the middle of an escape. */
+function decoded(part: string): string {
+  try {
+    return decodeURIComponent(part)
+  } catch {
+    return ''
+  }
+}
+
+/** Anybody can send a link, so other text must not become the title of a chat. */
+const CHAT_ID = /^(\+\d{7,15}|~?[a-z][a-z0-9._-]{0,63})$/
+
 function placeOf(hash: string): Place {
-  const [kind = '', first = '', second = ''] = hash.slice(1).split('/').map(decodeURIComponent)
-  if (kind === 'chat' && first) return { is: 'chat', chat: first, at: Number(second) || undefined }
-  if (kind === 'about' && first) return { is: 'about', chat: first }
-  if ((kind === 'forward' || kind === 'readers') && first) return { is: kind, chat: first, order: Number(second) }
-  if (kind === 'join' && first) return { is: 'join', group: first, code: second }
+  const [kind = '', first = '', second = '', third = ''] = hash.slice(1).split('/').map(decoded)
+  const isChat = CHAT_ID.test(first)
+  if (kind === 'chat' && isChat) return { is: 'chat', chat: first, at: Number(second) || undefined }
+  if (kind === 'about' && isChat) return { is: 'about', chat: first }
+  if ((kind === 'forward' || kind === 'readers' || kind === 'picture') && isChat && /^\d+$/.test(second)) return { is: kind, chat: first, order: Number(second) }
+  if (kind === 'join' && isChat && isGroup(first)) return { is: 'join', group: first, code: second, name: third.slice(0, 128) }
+  if (kind === 'sign-in' || kind === 'add') return { is: 'signIn' }
   const room = ROOMS.find((room) => room === kind)
   return room ? { is: 'room', room } : { is: 'chats', isArchive: kind === 'archive' }
 }

@@ -38,7 +38,7 @@ class Agreement {
   async check(): Promise<void> {
     if (this.roost.connection.is !== 'online') return
     for (const { id, hasWritten, person } of await this.roost.chats()) {
-      if (!isPerson(id) || !hasWritten) continue
+      if (!isPerson(id) || !hasWritten || person?.isBlocked) continue
       if (!person?.sees && !person?.hasAsked) await this.#say(id, Subscription.SUBSCRIBE)
       if (person?.asks && person.isSeen === undefined) await this.#say(id, Subscription.SUBSCRIBED)
     }

@@ -5,7 +5,7 @@
 
 import { open, type Roost } from 'roost-client'
 import { homeUrl, storageName } from './home'
-import { type NoticeData, notify } from './notices'
+import { closeOutdated, type NoticeData, notify } from './notices'
 import { chatAddress } from './place'
 import { words } from './words'
 
@@ -37,8 +37,9 @@ async function take(): Promise<void> {
   const roost = await open({ name: storageName('roost'), home: homeUrl() })
   try {
     await arrived(roost)
+    await closeOutdated(worker.registration, roost)
     const fresh = (await roost.chats()).filter(({ unread, isMuted }) => unread > 0 && !isMuted)
-    await Promise.all(fresh.map((chat) => notify(worker.registration, chat)))
+    await Promise.all(fresh.map((chat) => notify(worker.registration, roost, chat)))
     // The browser shows a notice of its own if there is none.
     if (fresh.length === 0) await worker.registration.showNotification('Roost', { body: words.newMessages, tag: 'new', icon: 'icon.svg' })
   } finally {

@@ -1,7 +1,7 @@
 /** The device of this browser, and what components show of its store. */
 
 import { createContext, use, useEffect, useState, useSyncExternalStore } from 'react'
-import { type Change, type ChatEntry, type ConnectionState, type GroupRole, isGroup, type MessageEntry, Refusal, type Roost } from 'roost-client'
+import { type Change, type ChatEntry, type ConnectionState, GroupRole, isGroup, isService, type MessageEntry, Refusal, type Roost } from 'roost-client'
 
 export const Device = createContext<Roost | undefined>(undefined)
 
@@ -98,9 +98,22 @@ export function useMessages(chat: string, limit: number, before: number): Messag
   return messages ?? (last?.chat === chat ? last.messages : undefined)
 }
 
-/** A new device lists the groups of its account. If the server does not answer, each one appears with its next message. */
+/**
+ * Lists the groups of the account on a device that has just signed in. If the server does not answer, each one appears with its next message.
+ *
+ * The server does not know which groups the user has accepted, so a group that only strangers administer is a message request.
+ */
 export async function addGroups(roost: Roost): Promise<void> {
-  for (const { group } of (await roost.accounts.listGroups({})).groups) await roost.change(group, {})
+  const [{ groups }, { contacts }] = await Promise.all([roost.accounts.listGroups({}), roost.accounts.listContacts({})])
+  const known = new Set([roost.account?.user, ...contacts.filter(({ isListed }) => isListed).map(({ user }) => user)])
+  const joined = new Set(groups.map(({ group }) => group))
+  for (const { id } of await roost.chats()) if (isGroup(id) && !joined.has(id)) await roost.change(id, { hasLeft: true })
+  for (const group of joined) {
+    const isNew = !group.startsWith('group.app.') && (await roost.chat(group)).last === undefined
+    const members = isNew ? (await roost.accounts.getGroup({ group })).members : []
+    const isAsking = isNew && !members.some(({ user, role }) => role > GroupRole.MEMBER && (known.has(user) || isService(user)))
+    await roost.change(group, isAsking ? { isAsking, hasLeft: false } : { hasLeft: false })
+  }
 }
 
 export const isAbout =
@@ -108,20 +121,26 @@ export const isAbout =
   (change: Change): boolean =>
     change.is === 'changed' && change.chats.includes(chat)
 
+/** Blocks or unblocks a person. Declining a message request archives its chat, so unblocking brings it back. */
+export async function setBlocked(roost: Roost, user: string, isBlocked: boolean): Promise<void> {
+  await roost.setBlocked(user, isBlocked)
+  if (!isBlocked && (await roost.chat(user)).isArchived) await roost.change(user, { isArchived: false })
+}
+
 /** Who is writing in which chat. It ends by itself, because the end may be lost. */
-export function useTyping(): Record<string, string> {
+export function useTyping(): ReadonlyMap<string, string> {
   const roost = useRoost()
-  const [typing, setTyping] = useState<Record<string, string>>({})
+  const [typing, setTyping] = useState(new Map<string, string>())
   useEffect(() => {
     const timers = new Map<string, ReturnType<typeof setTimeout>>()
-    const stop = (chat: string): void => setTyping(({ [chat]: _, ...others }) => others)
+    const stop = (chat: string): void => setTyping((before) => new Map([...before].filter(([id]) => id !== chat)))
     const end = roost.subscribe((change) => {
       if (change.is === 'changed') change.chats.forEach(stop)
       if (change.is !== 'typing') return
       const { chat, by, isTyping } = change
       clearTimeout(timers.get(chat))
       if (!isTyping) return stop(chat)
-      setTyping((before) => ({ ...before, [chat]: by }))
+      setTyping((before) => new Map(before).set(chat, by))
       timers.set(chat, setTimeout(() => stop(chat), TYPING_MS))
     })
     return () => {

@@ -8,20 +8,20 @@
 import { type Calls, callsOf, Refusal } from './accounts.js'
 import { userOf } from './app_ids.js'
 import { type Answer, Bot } from './bot.js'
-import { textOf } from './core/body.js'
+import { isPicture, textOf } from './core/body.js'
 import { chatOf, remove } from './core/chats.js'
 import { load } from './core/files.js'
-import { keepContact } from './core/inbox.js'
-import { type Attachment, type Draft, giveUpSent, write, writeAgain } from './core/outbox.js'
-import { type Account, type Chat, keep, type Message, type Person, type Reader, type Store, value, type Writer } from './core/store.js'
+import { keepContact, showSignIn } from './core/inbox.js'
+import { type Draft, type FileDraft, giveUpSent, write, writeAgain } from './core/outbox.js'
+import { type Account, type Chat, isGroup, keep, type Message, type Person, PRESENCE_HIDDEN, type Reader, type Store, updatePerson, value, type Writer } from './core/store.js'
 import type { FoundContact } from './gen/roost/accounts/v1/accounts_pb.js'
-import { Code } from './gen/roost/v1/messaging_pb.js'
-import { Link } from './link.js'
+import { Subscription } from './gen/roost/v1/messaging_pb.js'
+import { isRemoval, Link } from './link.js'
 import type { ConnectionState, Owner, Told } from './owner.js'
 import { People } from './people.js'
 
 export { type Answer, Refusal }
-export { isAppUser, roostId, userOf } from './app_ids.js'
+export { appIdOf, isAppUser, roostId, userOf } from './app_ids.js'
 
 /** What has changed. */
 export type Change = Extract<Told, { is: 'changed' | 'typing' | 'presence' | 'progress' | 'connection' }> | { is: 'account' }
@@ -32,8 +32,15 @@ export interface ChatEntry extends Chat {
   lastMessage?: MessageEntry
 }
 
-/** A message with its tick. */
-export type MessageEntry = Message
+/** A message with its tick, and with the present content of the message that it replies to. */
+export interface MessageEntry extends Message {
+  reply?: Message['reply'] & { text: string; preview?: Uint8Array; isDeleted?: boolean }
+}
+
+/** A file for a chat. `content` has its media type. */
+export interface Attachment extends Omit<FileDraft, 'bytes' | 'type'> {
+  content: Blob
+}
 
 export interface Options {
   /** Nodes of the cluster, as URLs. */
@@ -56,6 +63,10 @@ type Work = (rows: Writer, account: Account) => Promise<void>
 
 /** How many messages a search reads in one transaction. Writes wait for that transaction. */
 const SEARCH_PAGE = 500
+/** Maximum number of phone numbers that the server looks up in one call. */
+const PHONES_MAX = 1_000
+/** Time limit for removing the device when it signs out. */
+const SIGN_OUT_WITHIN_MS = 5_000
 
 const OTHER_USER = 'this store belongs to another user: open a store for each user, or sign out first'
 
@@ -109,7 +120,7 @@ export class Roost {
 
   /** The account no longer has this device. */
   get isRemoved(): boolean {
-    return this.#connection.is === 'ended' && this.#connection.code === Code.UNAUTHENTICATED
+    return this.#connection.is === 'ended' && isRemoval(this.#connection.code)
   }
 
   /** Calls `listener` after each change, also of other pages. Returns the function that ends it. */
@@ -125,18 +136,23 @@ export class Roost {
     return { user, secret }
   }
 
-  /** Makes this device the only one of the account. `lock` is the code of its registration lock. */
+  /**
+   * Makes this device the only one of the account. `lock` is the code of its registration lock.
+   *
+   * While `isRemoved` is true, this and `link` sign the same user in again, and keep the chats. They throw for another user.
+   */
   async signUp(request: PinRequest, pin: string, deviceName: string, lock = ''): Promise<Account> {
     const key = await this.#keyFor(request.user)
     const { device } = await this.accounts.verifyPin({ ...request, pin, deviceName, key, lock })
     return this.#enter({ user: request.user, device, key, deviceName })
   }
 
-  /** Adds this device to an account, with a code that another device shows. */
-  async link(user: string, code: string, deviceName: string): Promise<Account> {
+  /** Adds this device to an account, with a code that another device shows. With `country`, `number` may be a national one. */
+  async link(number: string, code: string, deviceName: string, country = ''): Promise<Account> {
+    const user = number.replace(/\s/g, '')
     const key = await this.#keyFor(user)
-    const { device } = await this.accounts.linkDevice({ user, code, deviceName, key })
-    return this.#enter({ user, device, key, deviceName })
+    const { device, user: id } = await this.accounts.linkDevice({ user, code, deviceName, key, country })
+    return this.#enter({ user: id || user, device, key, deviceName })
   }
 
   /**
@@ -158,22 +174,42 @@ export class Roost {
     return this.#enter({ user, device: answer.device, key: known, deviceName })
   }
 
-  /** Removes this device from the account, and deletes everything that is stored here. */
-  async signOut(): Promise<void> {
-    if (this.#account && this.#connection.is !== 'ended') {
-      await this.#removeDevice().catch((error) => {
-        // The device is removed already, for instance by a call whose answer was lost.
-        if (!(error instanceof Refusal && error.code === Code.UNAUTHENTICATED)) throw error
-      })
-    }
+  /**
+   * Removes this device from the account, and deletes everything that is stored here, also its key.
+   *
+   * Returns false if no node could be reached within 5 s. The account then lists the device until another one removes it.
+   */
+  async signOut(): Promise<boolean> {
+    const isRemoved = !this.#account || this.isRemoved || (await this.#removeDevice())
     await this.#options.store.erase()
     this.#setAccount(undefined)
     this.#owner.tell({ is: 'account' })
+    return isRemoved
   }
 
   /** The phone numbers that have an account. Without `country`, numbers without a country code are of this user's country. */
   async findContacts(phones: string[], country = ''): Promise<FoundContact[]> {
-    return (await this.accounts.findContacts({ phones, country })).contacts
+    const found: FoundContact[] = []
+    for (let at = 0; at < phones.length; at += PHONES_MAX) {
+      found.push(...(await this.accounts.findContacts({ phones: phones.slice(at, at + PHONES_MAX), country })).contacts)
+    }
+    return found
+  }
+
+  /** Blocks a person, or ends the block. A blocked person reaches this user no more, and sees them neither online nor typing. */
+  async setBlocked(user: string, isBlocked: boolean): Promise<void> {
+    await this.accounts.setBlocked({ user, blocked: isBlocked })
+    await this.#change([user], (rows) => updatePerson(rows, user, { isBlocked }))
+    if (isBlocked) this.#online.delete(user)
+    else this.askPresence(user)
+  }
+
+  /** Lets a person who has asked for it see when this user is online, or ends that. All devices of this user learn the choice. */
+  async setPresenceShared(user: string, isShared: boolean): Promise<void> {
+    const { name = '', groups = [] } = (await this.accounts.listContacts({})).contacts.find((contact) => contact.user === user) ?? {}
+    await this.accounts.subscribe({ user, step: isShared ? Subscription.SUBSCRIBED : Subscription.UNSUBSCRIBED })
+    const others = groups.filter((group) => group !== PRESENCE_HIDDEN)
+    await this.accounts.setContact({ user, name, groups: isShared ? others : [...others, PRESENCE_HIDDEN] })
   }
 
   /** All chats, the latest first. */
@@ -189,7 +225,7 @@ export class Roost {
     return entry
   }
 
-  /** Asks for the name and picture of a person or group again. Otherwise they are kept for a day. */
+  /** Asks for the name and picture of a person or group again. Otherwise they are kept for an hour. */
   refresh(id: string): void {
     this.#people.want(id, undefined)
   }
@@ -197,42 +233,46 @@ export class Roost {
   /** The last messages of a chat, or the last ones before the message with the order `before`. The oldest comes first. */
   async messages(chat: string, limit: number, before = Infinity): Promise<MessageEntry[]> {
     const range = { first: [chat], last: [chat, before - 1], isBackwards: true, limit }
-    return (await this.#options.store.read((rows) => rows.scan('messages', range))).reverse()
+    return (await this.#options.store.read(async (rows) => withQuotes(rows, await rows.scan('messages', range)))).reverse()
   }
 
   /** The first messages of a chat from the one with the order `from` on. */
   async messagesFrom(chat: string, from: number, limit: number): Promise<MessageEntry[]> {
-    return this.#options.store.read((rows) => rows.scan('messages', { first: [chat, from], last: [chat, Infinity], limit }))
+    const range = { first: [chat, from], last: [chat, Infinity], limit }
+    return this.#options.store.read(async (rows) => withQuotes(rows, await rows.scan('messages', range)))
   }
 
-  /** The latest messages that contain some words, at most `max`. The search ends early if `signal` is aborted. */
+  /** The latest messages that contain all words of `term`, ignoring case and accents; at most `max`. The search ends early if `signal` is aborted. */
   async search(term: string, max: number, signal?: AbortSignal): Promise<MessageEntry[]> {
-    const wanted = term.toLocaleLowerCase()
+    const folded = (text: string): string => text.normalize('NFD').replace(/[\u0300-\u036f]/g, '').toLocaleLowerCase()
+    const words = folded(term).split(/\s+/)
+    const matches = (text: string): boolean => words.every((word) => text.includes(word))
     let found: Message[] = []
     for (let first: [string, number] | undefined = ['', 0]; first && !signal?.aborted; ) {
       const range = { first, limit: SEARCH_PAGE }
       const page: Message[] = await this.#options.store.read((rows) => rows.scan('messages', range))
-      found.push(...page.filter(({ content }) => textOf(content).toLocaleLowerCase().includes(wanted)))
+      found.push(...page.filter(({ content }) => matches(folded(textOf(content)))))
       found = found.sort((a, b) => b.atMs - a.atMs).slice(0, max)
       const last = page.at(-1)
       first = last && [last.chat, last.order + 1]
     }
-    return found
+    return this.#options.store.read((rows) => withQuotes(rows, found))
   }
 
-  /** Stores a message or a file, and sends it as soon as there is a connection. */
+  /** Stores a message or a file, and sends it as soon as there is a connection. Throws `SignedOut` if the device was removed. */
   async send(chat: string, draft: Draft | Attachment | string): Promise<void> {
-    const what = typeof draft === 'string' ? { is: 'text' as const, text: draft } : draft
+    const what = typeof draft === 'string' ? { is: 'text' as const, text: draft } : draft.is === 'file' ? await inMemory(draft) : draft
     await this.#write(chat, (rows, account) => write(rows, account, chat, what, crypto.randomUUID(), Date.now()))
   }
 
   /**
-   * Answers the messages of others, one after the other, with what `work` returns; nothing is no answer, and neither is an exception.
+   * Answers the messages of others with what `work` returns; nothing is no answer, and neither is an exception or a wait of 5 minutes.
+   * Up to 64 chats are served at a time, each in order. The answers of other programs are skipped.
    * Each message gets one answer, also after a crash. Returns the function that ends it.
    */
   answer(work: (message: MessageEntry) => Answer | Promise<Answer>): () => void {
     const { store } = this.#options
-    const bot = new Bot({ store, work, write: (chat, change) => this.#write(chat, change) })
+    const bot = new Bot({ store, work: async (message) => work(await store.read((rows) => withQuote(rows, message))), write: (chat, change) => this.#write(chat, change) })
     this.#bots.add(bot)
     void store.read((rows) => rows.scan('chats')).then((chats) => bot.check(chats.map(({ id }) => id)))
     return () => {
@@ -241,15 +281,17 @@ export class Roost {
     }
   }
 
-  /** Sends a refused or expired message again, as a new one. */
+  /** Sends a refused, expired or unknown message again, as a new one. */
   async sendAgain({ chat, order }: Message): Promise<void> {
     await this.#write(chat, (rows, account) => writeAgain(rows, account, chat, order, crypto.randomUUID(), Date.now()))
   }
 
   /** The file of a message, if this device has it. */
   async file({ chat, order }: Pick<Message, 'chat' | 'order'>): Promise<Blob | undefined> {
-    const stored = await this.#options.store.read((rows) => rows.get('files', [chat, order]))
-    return stored?.content as Blob | undefined
+    return this.#options.store.read(async (rows) => {
+      const [stored, message] = [await rows.get('files', [chat, order]), await rows.get('messages', [chat, order])]
+      return stored && message?.content.is === 'file' ? new Blob([stored.bytes as BlobPart], { type: message.content.file.type }) : undefined
+    })
   }
 
   /** Loads the file of a message. Pictures are loaded without this. */
@@ -271,7 +313,10 @@ export class Roost {
 
   /** Changes what this device keeps about a chat. */
   async change(chat: string, change: Partial<Pick<Chat, 'draft' | 'isPinned' | 'isMuted' | 'isArchived' | 'isAsking' | 'hasLeft'>>): Promise<void> {
-    await this.#change([chat], async (rows) => rows.put('chats', { ...(await chatOf(rows, chat, Date.now())), ...change }))
+    await this.#change([chat], async (rows) => {
+      rows.put('chats', { ...(await chatOf(rows, chat, Date.now())), ...change })
+      if (change.isAsking === false && !isGroup(chat)) await updatePerson(rows, chat, { isContact: true })
+    })
     // A stranger gets a read mark only when accepted.
     if (change.isAsking === false) this.#tell({ is: 'work', chat })
   }
@@ -336,16 +381,25 @@ export class Roost {
   }
 
   /** Another device may have renamed this one. */
-  async #removeDevice(): Promise<void> {
-    const { devices } = await this.accounts.listDevices({})
-    await this.accounts.removeDevice({ name: devices.find(({ isCaller }) => isCaller)?.name })
+  async #removeDevice(): Promise<boolean> {
+    const signal = AbortSignal.timeout(SIGN_OUT_WITHIN_MS)
+    try {
+      const { devices } = await this.accounts.listDevices({}, { signal })
+      await this.accounts.removeDevice({ name: devices.find(({ isCaller }) => isCaller)?.name }, { signal })
+      return true
+    } catch (error) {
+      // It may be removed already, for instance by a call whose answer was lost.
+      return error instanceof Refusal && isRemoval(error.code)
+    }
   }
 
   /** The key of a device that is being added. It is stored before it is sent, so that a repeated call has the same one. */
   async #keyFor(user: string): Promise<Uint8Array<ArrayBuffer>> {
     return this.#options.store.write(async (rows) => {
       // The cursor of one account would acknowledge the messages of another one.
-      if (await value(rows, 'account')) throw new Error('this device has an account: sign out first')
+      const account = await value(rows, 'account')
+      if (account && !(this.isRemoved && isSame(account, this.#account))) throw new Error('this device has an account: sign out first')
+      if (account && account.user !== user) throw new Error(OTHER_USER)
       return joiningKey(rows, user)
     })
   }
@@ -355,14 +409,18 @@ export class Roost {
     await store.write(async (rows) => {
       const before = await value(rows, 'account')
       if (before && before.user !== account.user) throw new Error(OTHER_USER)
-      if (before && !isSame(before, account)) await forgetDevice(rows)
+      if (before && !isSame(before, account)) await forgetDevice(rows, before)
       keep(rows, 'account', account)
       rows.delete('values', 'joining')
     })
     // The people whom this user knows are no strangers to this device. Without the list, they are shown as strangers at first.
-    const { contacts } = await callsOf(nodes, () => account).listContacts({}).catch(() => ({ contacts: [] }))
+    const calls = callsOf(nodes, () => account)
+    const [known, blocked] = await Promise.all([calls.listContacts({}).catch(() => undefined), calls.listBlocked({}).catch(() => undefined)])
     await store.write(async (rows) => {
-      for (const contact of contacts) await keepContact(rows, contact)
+      for (const contact of known?.contacts ?? []) await keepContact(rows, contact)
+      if (!blocked) return
+      for (const person of await rows.scan('people')) if (person.isBlocked) rows.put('people', { ...person, isBlocked: false })
+      for (const user of blocked.users) await updatePerson(rows, user, { isBlocked: true })
     })
     this.#setAccount(account)
     this.#owner.tell({ is: 'account' })
@@ -421,9 +479,11 @@ export class Roost {
       case 'work':
         return this.#link?.wake(told.chat)
       case 'tell-typing':
-        return this.#link?.tellTyping(told.chat, told.isTyping)
+        return this.#signal(told.chat, (link) => link.tellTyping(told.chat, told.isTyping))
+      case 'profile':
+        return this.#link && this.refresh(told.user)
       case 'tell-presence':
-        this.#link?.tellPresence(told.isOnline, told.to)
+        this.#signal(told.to, (link) => link.tellPresence(told.isOnline, told.to))
         // Another page was left, and this one is in use.
         if (!told.to && !told.isOnline && this.#isPresent) this.#tellPresence(true)
         return
@@ -451,8 +511,15 @@ export class Roost {
     }
   }
 
+  /** Sends a signal unless its recipient is blocked. The server checks that only for presence without a recipient. */
+  #signal(to: string | undefined, send: (link: Link) => void): void {
+    const link = this.#link
+    if (!link || !to) return link && send(link)
+    this.#options.store.read((rows) => rows.get('people', to)).then((person) => person?.isBlocked || send(link), console.warn)
+  }
+
   #tellPresence(isOnline: boolean, to?: string): void {
-    this.#link?.tellPresence(isOnline, to)
+    this.#signal(to, (link) => link.tellPresence(isOnline, to))
     this.#owner.tell({ is: 'tell-presence', isOnline, to })
   }
 
@@ -469,8 +536,22 @@ export class Roost {
 }
 
 async function entryOf(rows: Reader, chat: Chat): Promise<ChatEntry> {
-  const lastMessage = chat.last === undefined ? undefined : await rows.get('messages', [chat.id, chat.last])
-  return { ...chat, person: await rows.get('people', chat.id), lastMessage }
+  const last = chat.last === undefined ? undefined : await rows.get('messages', [chat.id, chat.last])
+  return { ...chat, person: await rows.get('people', chat.id), lastMessage: last && (await withQuote(rows, last)) }
+}
+
+const withQuotes = (rows: Reader, messages: Message[]): Promise<MessageEntry[]> => Promise.all(messages.map((message) => withQuote(rows, message)))
+
+async function withQuote(rows: Reader, { reply, ...message }: Message): Promise<MessageEntry> {
+  if (!reply) return message
+  const { content } = (reply.order === undefined ? undefined : await rows.get('messages', [message.chat, reply.order])) ?? {}
+  const isDeleted = reply.order !== undefined && (!content || content.is === 'deleted')
+  const preview = content?.is === 'file' && isPicture(content.file) ? content.file.preview : undefined
+  return { ...message, reply: { ...reply, text: content ? textOf(content) : '', preview, isDeleted } }
+}
+
+async function inMemory({ content, ...attachment }: Attachment): Promise<FileDraft> {
+  return { ...attachment, bytes: new Uint8Array(await content.arrayBuffer()), type: content.type }
 }
 
 /** The device that a user has in this store, unless it is `removed`. Otherwise, the key for a new one. */
@@ -481,9 +562,12 @@ async function deviceOrKey(rows: Writer, user: string, removed?: Account): Promi
 }
 
 /** The next device of this store has its own place in the queue. */
-async function forgetDevice(rows: Writer): Promise<void> {
-  for (const name of ['cursor', 'beforeJumps', 'sinceMs']) rows.delete('values', name)
-  await giveUpSent(rows)
+async function forgetDevice(rows: Writer, removed: Account): Promise<void> {
+  const cursor = await value(rows, 'cursor')
+  if (cursor) keep(rows, 'formerCursor', cursor)
+  for (const name of ['cursor', 'beforeJumps', 'isRemoved']) rows.delete('values', name)
+  await giveUpSent(rows, removed)
+  await showSignIn(rows, Date.now())
 }
 
 async function joiningKey(rows: Writer, user: string): Promise<Uint8Array<ArrayBuffer>> {

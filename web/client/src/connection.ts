@@ -27,6 +27,7 @@ import { Replaced, type Told } from './owner.js'
 
 /** How long a node may take to welcome a session. */
 const OPEN_WITHIN_MS = 10_000
+const PROFILE_TOPIC = 'roost:profile'
 
 export interface ConnectionOptions {
   /** Its writes fail if another page owns the session. */
@@ -149,6 +150,7 @@ export class Connection {
   #hear({ from, device, signal }: Signal): void {
     const { tell } = this.#options
     if (signal.case === 'typing') tell({ is: 'typing', chat: from, by: from, isTyping: signal.value })
+    if (signal.case === 'news' && signal.value.topic === PROFILE_TOPIC) tell({ is: 'profile', user: from })
     if (signal.case === 'presence') tell({ is: 'presence', user: from, device, isOnline: signal.value.online })
   }
 

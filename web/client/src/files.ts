@@ -6,7 +6,7 @@
  */
 
 import { begun, failed, loaded, uploaded } from './core/files.js'
-import type { Account, Bytes, Store, Transfer, Writer } from './core/store.js'
+import type { Account, Store, Transfer, Writer } from './core/store.js'
 import { Code } from './gen/roost/v1/messaging_pb.js'
 import type { Told } from './owner.js'
 
@@ -119,8 +119,9 @@ export class Files {
     const { store, write } = this.#options
     const stored = await store.read((rows) => rows.get('files', [transfer.chat, transfer.order]))
     if (!stored) return write((rows) => failed(rows, transfer, Code.INVALID))
-    const content = stored.content
-    const digest = await digestOf(content)
+    const message = await store.read((rows) => rows.get('messages', [transfer.chat, transfer.order]))
+    const content = new Blob([stored.bytes as BlobPart], { type: message?.content.is === 'file' ? message.content.file.type : '' })
+    const digest = await digestOf(stored.bytes)
     let { id } = transfer
     let offset = id === undefined ? undefined : await this.#offset({ ...transfer, id })
     if (id === undefined || offset === undefined) {
@@ -129,6 +130,7 @@ export class Files {
         headers: { 'upload-length': `${content.size}`, 'upload-metadata': metadata(transfer.chat, content.type, digest) },
       })
       const place = begin.headers.get('location')?.split('/').at(-1) ?? ''
+      if (!place) throw new Refused(Code.UNAVAILABLE)
       if (!(await write((rows) => begun(rows, transfer, place)))) return
       id = place
       offset = 0
@@ -139,9 +141,9 @@ export class Files {
       const sent = await this.#ask(pathOf({ ...transfer, id }), {
         method: 'PATCH',
         headers: { 'content-type': 'application/offset+octet-stream', 'upload-offset': `${offset}` },
-        body: content.slice(offset, offset + PIECE_BYTES) as Blob,
+        body: content.slice(offset, offset + PIECE_BYTES),
       })
-      offset = Number(sent.headers.get('upload-offset'))
+      offset = offsetOf(sent)
     }
     const place = id
     await write((rows) => uploaded(rows, transfer, place, digest))
@@ -151,7 +153,7 @@ export class Files {
   async #offset(transfer: Transfer): Promise<number | undefined> {
     try {
       const known = await this.#ask(pathOf(transfer), { method: 'HEAD' })
-      return Number(known.headers.get('upload-offset'))
+      return offsetOf(known)
     } catch (error) {
       if (error instanceof Refused && error.code === Code.NOT_FOUND) return undefined
       throw error
@@ -162,18 +164,21 @@ export class Files {
     const { store, write } = this.#options
     const message = await store.read((rows) => rows.get('messages', [transfer.chat, transfer.order]))
     if (message?.content.is !== 'file') return
-    const { bytes, type, digest } = message.content.file
+    const { bytes, digest } = message.content.file
     const parts: Blob[] = []
     for (let offset = 0; offset < bytes; ) {
       if (!(await this.#isWanted(transfer))) return
       this.#progress(transfer, offset / bytes)
       const range = `bytes=${offset}-${Math.min(offset + PIECE_BYTES, bytes) - 1}`
-      const part = await (await this.#ask(pathOf(transfer), { headers: { range } })).blob()
+      const answer = await this.#ask(pathOf(transfer), { headers: { range } })
+      const part = await answer.blob()
+      // A proxy may ignore the range, or send a page of its own.
+      if (answer.status !== 206 && !(offset === 0 && part.size === bytes)) throw new Refused(Code.UNAVAILABLE)
       if (part.size === 0) throw new Refused(Code.NOT_FOUND)
       parts.push(part)
       offset += part.size
     }
-    const content = new Blob(parts, { type })
+    const content = new Uint8Array(await new Blob(parts).arrayBuffer())
     // The sender has announced another file.
     if (digest?.length && !isSame(digest, await digestOf(content))) throw new Refused(Code.NOT_FOUND)
     await write((rows) => loaded(rows, transfer, content))
@@ -195,7 +200,9 @@ export class Files {
       throw error
     })
     if (answer.ok) return answer
-    throw new Refused(await codeOf(answer))
+    const code = await codeOf(answer, init.method)
+    if (code === Code.UNAVAILABLE) this.#nodes = [...this.#nodes.slice(1), node]
+    throw new Refused(code)
   }
 
   #progress({ chat, order }: Transfer, done: number): void {
@@ -224,16 +231,24 @@ function metadata(to: string, type: string, digest: Uint8Array): string {
   return fields.map(([name, value]) => `${name} ${btoa(value)}`).join(',')
 }
 
-async function digestOf(content: Bytes): Promise<Uint8Array> {
-  return new Uint8Array(await crypto.subtle.digest('SHA-256', await content.arrayBuffer()))
+async function digestOf(bytes: Uint8Array): Promise<Uint8Array> {
+  return new Uint8Array(await crypto.subtle.digest('SHA-256', bytes as BufferSource))
 }
 
 const isSame = (a: Uint8Array, b: Uint8Array): boolean => a.length === b.length && a.every((byte, at) => byte === b[at])
 
-/** The answer to `HEAD` has no body. */
-async function codeOf(answer: Response): Promise<Code> {
-  const error = (await answer.json().catch(() => ({}))) as { code?: keyof typeof Code }
-  const named = error.code === undefined ? undefined : Code[error.code]
-  const byStatus: Record<number, Code> = { 401: Code.UNAUTHENTICATED, 404: Code.NOT_FOUND, 416: Code.NOT_FOUND }
-  return named ?? byStatus[answer.status] ?? Code.UNAVAILABLE
+function offsetOf({ headers }: Response): number {
+  const offset = Number(headers.get('upload-offset') ?? NaN)
+  if (!Number.isSafeInteger(offset)) throw new Refused(Code.UNAVAILABLE)
+  return offset
+}
+
+/** Only a node's own error is final: a proxy may answer with any status while it has no node. */
+async function codeOf(answer: Response, method?: string): Promise<Code> {
+  const error = (await answer.json().catch(() => undefined)) as { code?: unknown } | null | undefined
+  const named: unknown = typeof error?.code === 'string' ? Code[error.code as keyof typeof Code] : undefined
+  if (typeof named === 'number') return named
+  // These two have no body. After the first, an upload only starts again.
+  const isMissing = (method === 'HEAD' && answer.status === 404) || answer.status === 416
+  return isMissing ? Code.NOT_FOUND : Code.UNAVAILABLE
 }

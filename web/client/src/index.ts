@@ -7,12 +7,12 @@ import { browserOwner } from './owner.js'
 
 export * from './client.js'
 export { isPicture, textOf } from './core/body.js'
-export { type Attachment, NotSentYet, type Draft } from './core/outbox.js'
-export { isGroup, ROOST_CHAT, type Account, type AccountChange, type Chat, type Content, type FileInfo, type Message, type Person, type Sent } from './core/store.js'
+export { NotSentYet, SignedOut, type Draft } from './core/outbox.js'
+export { isGroup, isService, isStoreFull, ROOST_CHAT, type Account, type AccountChange, type Chat, type Content, type FileInfo, type Message, type Person, type Sent } from './core/store.js'
 export { PushService } from './gen/roost/accounts/v1/accounts_pb.js'
 export { Code, GroupRole, Subscription } from './gen/roost/v1/messaging_pb.js'
 export type { ConnectionState } from './owner.js'
-export { faceOf, type Picture, pictureOf } from './picture.js'
+export { faceOf, mayContainLocation, type Picture, pictureOf } from './picture.js'
 
 /** Opens this browser's device, in a page or a service worker. All its tabs are one device, and one of them is connected. */
 export async function open(options: Partial<Options> & { name?: string; home?: string } = {}): Promise<Roost> {

@@ -25,35 +25,36 @@ async function connect(name: string): Promise<IDBPDatabase> {
 }
 
 class IndexedDb implements Store {
-  #isClosed = false
+  readonly #closed = new AbortController()
+  readonly #running = new Set<Transaction>()
+  /** Set while the page is in the back/forward cache. Resolves when the page is shown again. */
+  #suspension?: Promise<unknown>
 
   constructor(
     private readonly name: string,
     private database: IDBPDatabase,
-  ) {}
+  ) {
+    globalThis.addEventListener?.('pagehide', ({ persisted }) => persisted && this.#suspend(), { signal: this.#closed.signal })
+  }
 
   async read<Result>(work: (rows: Writer) => Promise<Result>): Promise<Result> {
-    return work(new Rows(await this.#begin('readonly')))
+    return this.#run('readonly', (transaction) => work(new Rows(transaction)))
   }
 
   async write<Result>(work: (rows: Writer) => Promise<Result>): Promise<Result> {
-    const transaction = await this.#begin('readwrite')
-    const rows = new Rows(transaction)
-    try {
-      const result = await work(rows)
-      // A `put` that succeeds may still be undone, for instance if the disk is full. Only `done` counts.
-      await Promise.all([...rows.changes, transaction.done])
-      return result
-    } catch (error) {
-      for (const change of rows.changes) change.catch(() => {})
-      transaction.done.catch(() => {})
+    return this.#run('readwrite', async (transaction) => {
+      const rows = new Rows(transaction)
       try {
-        transaction.abort()
-      } catch {
-        // It has ended already.
+        const result = await work(rows)
+        // A `put` that succeeds may still be undone, for instance if the disk is full. Only `done` counts.
+        await Promise.all([...rows.changes, transaction.done])
+        return result
+      } catch (error) {
+        for (const change of rows.changes) change.catch(() => {})
+        abort(transaction)
+        throw error
       }
-      throw error
-    }
+    })
   }
 
   async erase(): Promise<void> {
@@ -63,8 +64,30 @@ class IndexedDb implements Store {
   }
 
   close(): void {
-    this.#isClosed = true
+    this.#closed.abort()
     this.database.close()
+  }
+
+  /** WebKit keeps the transactions of a cached page open, which blocks the database for all other pages. */
+  #suspend(): void {
+    this.#suspension = new Promise((resolve) => addEventListener('pageshow', resolve, { once: true })).then(() => (this.#suspension = undefined))
+    for (const transaction of this.#running) if (abort(transaction)) this.#running.delete(transaction)
+  }
+
+  /** Runs `work` in a transaction. If a suspension aborts it, it runs again when the page is back. */
+  async #run<Result>(mode: 'readonly' | 'readwrite', work: (transaction: Transaction) => Promise<Result>): Promise<Result> {
+    for (;;) {
+      if (this.#suspension) await this.#suspension
+      const transaction = await this.#begin(mode)
+      this.#running.add(transaction)
+      try {
+        return await work(transaction)
+      } catch (error) {
+        if (this.#running.has(transaction)) throw error
+      } finally {
+        this.#running.delete(transaction)
+      }
+    }
   }
 
   async #begin(mode: 'readonly' | 'readwrite'): Promise<Transaction> {
@@ -73,7 +96,7 @@ class IndexedDb implements Store {
     try {
       return begin()
     } catch (error) {
-      if (this.#isClosed) throw error
+      if (this.#closed.signal.aborted) throw error
       // Safari closes the connections of pages in the background.
       this.database = await connect(this.name)
       return begin()
@@ -82,6 +105,17 @@ class IndexedDb implements Store {
 }
 
 type Transaction = IDBPTransaction<unknown, Table[], 'readonly' | 'readwrite'>
+
+/** Returns false if the transaction has ended already. */
+function abort(transaction: Transaction): boolean {
+  transaction.done.catch(() => {})
+  try {
+    transaction.abort()
+    return true
+  } catch {
+    return false
+  }
+}
 
 class Rows implements Writer {
   readonly changes: Promise<unknown>[] = []

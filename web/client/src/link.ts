@@ -2,13 +2,26 @@
 
 import { create } from '@bufbuild/protobuf'
 import { Connection } from './connection.js'
-import { type Account, keep, type Reader, type Store, value, type Writer } from './core/store.js'
+import { type Account, isStoreFull, keep, type Reader, type Store, value, type Writer } from './core/store.js'
 import { Files } from './files.js'
 import { Code, type Epoch, EpochSchema, type Goodbye, type Welcome } from './gen/roost/v1/messaging_pb.js'
 import { type ConnectionState, Replaced, type Told } from './owner.js'
 
 /** First and longest pause between two attempts to connect. */
 const PAUSE_MS = { first: 500, longest: 30_000 }
+
+/** Failed attempts after which a node must answer an HTTP request before the next WebSocket is opened. */
+const PROBE_AFTER_FAILURES = 4
+const PROBE_WITHIN_MS = 5_000
+
+/** Firefox delays each WebSocket to a host that has failed for longer, up to a minute (RFC 6455, section 7.2.3). HTTP requests do not count. */
+async function isReachable(node: string): Promise<boolean> {
+  const request = { method: 'HEAD', mode: 'no-cors', cache: 'no-store', signal: AbortSignal.timeout(PROBE_WITHIN_MS) } as const
+  return fetch(`${node}/.well-known/host-meta`, request).then(({ status }) => status < 500, () => false)
+}
+
+/** Whether a session has ended because the account no longer has the device. */
+export const isRemoval = (code: Code): boolean => code === Code.UNAUTHENTICATED || code === Code.REGISTERED_ELSEWHERE
 
 export interface LinkOptions {
   store: Store
@@ -32,8 +45,8 @@ export class Link {
   #nodes: string[]
   #connection?: Connection
   #state: ConnectionState = { is: 'connecting' }
-  /** The last write has failed. */
-  #isFull = false
+  /** Set if the last write has failed. */
+  #storeFault?: 'full' | 'storeFailed'
   #epoch?: Epoch
   #failures = 0
   #retry?: () => void
@@ -89,7 +102,7 @@ export class Link {
   report(state = this.#state): void {
     this.#state = state
     if (this.#options.lost.aborted) return
-    this.#options.tell({ is: 'connection', state: this.#isFull && state.is !== 'ended' ? { is: 'full' } : state })
+    this.#options.tell({ is: 'connection', state: this.#storeFault && state.is !== 'ended' ? { is: this.#storeFault } : state })
   }
 
   tellTyping(chat: string, isTyping: boolean): void {
@@ -106,6 +119,8 @@ export class Link {
   async #connect(): Promise<Goodbye | undefined> {
     const { account, store, tell, lost, connect } = this.#options
     if (!this.#hasClaimed) await this.#claim()
+    const mustProbe = typeof document !== 'undefined' && this.#failures >= PROBE_AFTER_FAILURES
+    if (mustProbe && !(await isReachable(this.#nodes[0] ?? ''))) return undefined
     const cursor = await store.read((rows) => value(rows, 'cursor'))
     const beforeJumps = await store.read((rows) => value(rows, 'beforeJumps'))
     if (lost.aborted) return undefined
@@ -132,7 +147,7 @@ export class Link {
   }
 
   #opened({ epoch }: Welcome): void {
-    if (!this.#isFull) this.#failures = 0
+    if (!this.#storeFault) this.#failures = 0
     this.#epoch ??= epoch
     this.report({ is: 'online' })
     if (this.#isPresent) this.tellPresence(true)
@@ -143,8 +158,11 @@ export class Link {
     const { code } = goodbye.error
     if (code === Code.DISPLACED && this.#options.isBackground) return false
     if (code === Code.BAD_CURSOR) await this.#write(async (rows) => rows.delete('values', 'cursor'))
-    else this.report({ is: 'ended', code })
-    return code !== Code.BAD_CURSOR
+    if (code === Code.BAD_CURSOR) return false
+    // Without this note a page only accepts messages until it has connected, so a full store does not matter.
+    if (isRemoval(code)) await this.#write(async (rows) => keep(rows, 'isRemoved', true)).catch(console.warn)
+    this.report({ is: 'ended', code })
+    return true
   }
 
   /** Waits before the next attempt, which goes to the nodes that the server has named, then to the others, and then to the last one. */
@@ -175,7 +193,7 @@ export class Link {
     if ((await value(rows, 'holder')) !== this.#holder) throw new Replaced()
   }
 
-  /** The device is `full` from a write that fails until one that stores a row. */
+  /** The device reports a fault from a write that fails until one that stores a row. */
   async #watched<Result>(work: (rows: Writer) => Promise<Result>): Promise<Result> {
     const { store, lost } = this.#options
     let hasPut = false
@@ -187,18 +205,18 @@ export class Link {
     })
     try {
       const result = await store.write((rows) => work(noting(rows)))
-      if (hasPut) this.#setFull(false)
+      if (hasPut) this.#setStoreFault(undefined)
       return result
     } catch (error) {
       if (error instanceof Replaced || lost.aborted) throw new Replaced()
-      this.#setFull(true)
+      this.#setStoreFault(isStoreFull(error) ? 'full' : 'storeFailed')
       throw error
     }
   }
 
-  #setFull(isFull: boolean): void {
-    if (this.#isFull === isFull) return
-    this.#isFull = isFull
+  #setStoreFault(fault: 'full' | 'storeFailed' | undefined): void {
+    if (this.#storeFault === fault) return
+    this.#storeFault = fault
     this.report()
   }
 }

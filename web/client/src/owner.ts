@@ -25,6 +25,8 @@ export type Told =
   | { is: 'presence'; user: string; device: number; isOnline: boolean }
   /** A page asks the owner to tell others whether this user is there. Without `to`, all contacts that may see it. */
   | { is: 'tell-presence'; isOnline: boolean; to?: string }
+  /** A contact has changed their name or picture. */
+  | { is: 'profile'; user: string }
   | { is: 'connection'; state: ConnectionState }
   | { is: 'who' }
   | { is: 'me' }
@@ -36,8 +38,10 @@ export type ConnectionState =
   | { is: 'online' }
   /** The device may not log in any more. `code` is a `Code` of the protocol. */
   | { is: 'ended'; code: number }
-  /** The browser cannot store messages, so none are taken. */
+  /** The store has no space, so no messages are taken. */
   | { is: 'full' }
+  /** The store fails for another reason, so no messages are taken. */
+  | { is: 'storeFailed' }
 
 export interface Owner {
   /** Calls `work` each time that this page becomes the owner. `work` ends when `lost` is aborted. */
@@ -55,6 +59,8 @@ export class Replaced extends Error {
 const ANSWER_WITHIN_MS = 2_000
 /** How often a visible page asks the owner. The browser may stop a hidden owner at any time. */
 const ASK_EVERY_MS = 3_000
+/** Pause before a page requests the lock again. WebKit rejects every request at once while a page unloads. */
+const REQUEUE_AFTER_MS = 250
 
 /** A service worker gives the session to every page that asks for it, and takes it from pages that the browser has stopped. */
 export function browserOwner(name: string, hear: (told: Told) => void): Owner {
@@ -99,7 +105,10 @@ export function browserOwner(name: string, hear: (told: Told) => void): Owner {
         if (held === lost) held = undefined
       }
       const queue = async (): Promise<void> => {
-        while (!closed.signal.aborted) await hold({ signal: closed.signal })
+        while (!closed.signal.aborted) {
+          await hold({ signal: closed.signal })
+          await new Promise((resolve) => setTimeout(resolve, REQUEUE_AFTER_MS))
+        }
       }
       let isChecking = false
       const check = async (): Promise<void> => {

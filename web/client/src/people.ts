@@ -2,14 +2,14 @@
 
 import { create } from '@bufbuild/protobuf'
 import { type Calls, Refusal } from './accounts.js'
-import { copied } from './core/body.js'
+import { safeThumbnail } from './core/images.js'
 import { keepContact } from './core/inbox.js'
-import { isGroup, type Person, ROOST_CHAT, type Writer } from './core/store.js'
+import { isGroup, isService, type Person, ROOST_CHAT, type Writer } from './core/store.js'
 import type { Profile } from './gen/roost/accounts/v1/accounts_pb.js'
 import { ContactSchema } from './gen/roost/v1/messaging_pb.js'
 
-/** How long a name and picture are shown before they are asked for again. */
-const AGE_MAX_MS = 24 * 60 * 60 * 1000
+/** Maximum age of a name and picture. Contacts announce their changes, and a new message renews its author. */
+const AGE_MAX_MS = 60 * 60 * 1000
 /** The most that the server takes in one call. */
 const BATCH_MAX = 100
 /** The shortest pause after a call that has brought nothing. */
@@ -89,18 +89,32 @@ export class People {
     const fresh = await Promise.all(Object.entries(profiles).map(([id, profile]) => this.#personOf(id, profile)))
     const ids = fresh.map(({ id }) => id)
     await this.options.write(ids, async (rows) => {
+      let isRenamed = false
       for (const person of fresh) {
         const known = await rows.get('people', person.id)
         // A group keeps its name when this user has left it.
         const name = person.name || (isGroup(person.id) && known?.name) || ''
         rows.put('people', { ...known, ...person, name })
+        isRenamed ||= name !== (known?.name ?? '')
       }
+      if (isRenamed) await markSharedNames(rows)
     })
     return ids
   }
 
-  async #personOf(id: string, { name, picture, pictureType }: Profile): Promise<Person> {
+  async #personOf(id: string, { name, picture }: Profile): Promise<Person> {
     const group = !name && isGroup(id) ? await this.options.calls.getGroup({ group: id }).catch(() => undefined) : undefined
-    return { id, name: group?.name ?? name, picture: copied(picture), pictureType, atMs: Date.now() }
+    return { id, name: group?.name ?? name, picture: safeThumbnail(picture), atMs: Date.now() }
+  }
+}
+
+async function markSharedNames(rows: Writer): Promise<void> {
+  const keyOf = ({ id, name }: Person): string => (name || (isService(id) ? id : '')).normalize('NFKD').toLowerCase().replace(/[^\p{L}\p{N}]/gu, '')
+  const people = (await rows.scan('people')).filter((person) => !isGroup(person.id) && keyOf(person))
+  const counts = new Map<string, number>()
+  for (const key of people.map(keyOf)) counts.set(key, (counts.get(key) ?? 0) + 1)
+  for (const person of people) {
+    const isNameShared = counts.get(keyOf(person)) !== 1
+    if (isNameShared !== Boolean(person.isNameShared)) rows.put('people', { ...person, isNameShared })
   }
 }

@@ -3,11 +3,11 @@
 import assert from 'node:assert/strict'
 import { test as nodeTest, type TestContext } from 'node:test'
 import { create, fromBinary, toBinary } from '@bufbuild/protobuf'
-import { type Options, type Roost, roostId, userOf } from '../src/client.js'
+import { appIdOf, type Options, type Roost, roostId, userOf } from '../src/client.js'
 import { textOf } from '../src/core/body.js'
-import { keep, type Store } from '../src/core/store.js'
-import { ContactListSchema, GetProfilesRequestSchema, ProfilesSchema, TokenLoginRequestSchema, TokenLoginResponseSchema } from '../src/gen/roost/accounts/v1/accounts_pb.js'
-import { Code } from '../src/gen/roost/v1/messaging_pb.js'
+import { keep, KEYS, type Store, type Table } from '../src/core/store.js'
+import { ContactListSchema, FindContactsRequestSchema, GetProfilesRequestSchema, ProfilesSchema, TokenLoginRequestSchema, TokenLoginResponseSchema } from '../src/gen/roost/accounts/v1/accounts_pb.js'
+import { Code, Relation } from '../src/gen/roost/v1/messaging_pb.js'
 import { openIndexedDb } from '../src/indexeddb.js'
 import { soleOwner, type Told } from '../src/owner.js'
 import { BOB, entry, place, Server, signedUp, type Socket, until } from './server.js'
@@ -65,7 +65,7 @@ for (const [name, end] of Object.entries(ENDS)) {
 test('after a write that fails, no later frame moves the cursor, and the device is full until it stores again', async (test, server, errors) => {
   const store = await signedUp()
   let failures = 0
-  const write: Store['write'] = (work) => (failures-- > 0 ? Promise.reject(new Error('full')) : store.write(work))
+  const write: Store['write'] = (work) => (failures-- > 0 ? Promise.reject(new DOMException('full', 'QuotaExceededError')) : store.write(work))
   const roost = await server.open(test, { read: (work) => store.read(work), write, erase: () => store.erase(), close: () => store.close() })
   const first = await server.welcome()
   push(first, 1n)
@@ -211,7 +211,9 @@ test('the ids of an app are encoded as by the server', async () => {
   const wanted = ['user.42', 'user._ann_40example.com', 'user.jos__c3__a9_5f', 'user._2b4915100000001', `group.app.${uuid}`, '+4915100000001', 'billing']
   assert.deepEqual(written.map(roostId), wanted)
   for (const id of ['Q'.repeat(29), 'q'.repeat(59)]) roostId(`user:${id}`)
-  for (const id of ['', 'Q'.repeat(30), 'q'.repeat(60)]) assert.throws(() => roostId(`user:${id}`))
+  assert.equal(roostId(`user:${'Q'.repeat(30)}`), 'user._90a3c89d16d0fc995af32a183c4dd79a575d88714')
+  for (const id of ['Ann@example.com', 'josé_', 'F_a']) assert.equal(appIdOf(roostId(`user:${id}`)), id)
+  for (const id of ['', 'q'.repeat(256)]) assert.throws(() => roostId(`user:${id}`))
   assert.deepEqual([42, 'josé_', '???>>>'].map(tokenOf).map(userOf), ['user.42', 'user.jos__c3__a9_5f', 'user._3f_3f_3f_3e_3e_3e'])
   for (const token of ['', 'a.b.c', tokenOf(undefined), tokenOf(2 ** 53)]) assert.throws(() => userOf(token))
 })
@@ -250,9 +252,139 @@ test('a removed device logs in as a new one, keeps its chats, and sends nothing 
   await first.heard.next()
   first.say({ case: 'goodbye', value: { error: { code: Code.UNAUTHENTICATED } } })
   await until(roost, () => roost.isRemoved)
-  await roost.send(BOB, 'unsent')
+  await assert.rejects(roost.send(BOB, 'unsent'), { name: 'SignedOut' })
   assert.equal((await roost.logIn(tokenOf('ann'), 'page')).device, 2)
   assert.notEqual(asked[0]?.name, asked[1]?.name)
-  assert.equal((await server.welcome()).hello?.attach?.cursor, undefined)
-  assert.deepEqual((await roost.messages(BOB, 9)).map(({ sent }) => sent?.is), ['refused', undefined, 'queued'])
+  const second = await server.welcome()
+  assert.equal(second.hello?.attach?.cursor, undefined)
+  push(second, 1n, 2n)
+  assert.equal((await second.heard.next()).case, 'ack')
+  assert.deepEqual((await roost.messages(BOB, 9)).map(({ sent }) => sent?.is), ['unknown', undefined, undefined])
+})
+
+test('a replaced device links again only as the same user', async (test, server) => {
+  answerCalls(test, () => new Uint8Array())
+  const roost = await server.open(test, await signedUp())
+  const socket = await server.welcome()
+  push(socket, 1n)
+  await socket.heard.next()
+  socket.say({ case: 'goodbye', value: { error: { code: Code.REGISTERED_ELSEWHERE } } })
+  await until(roost, () => roost.isRemoved)
+  await assert.rejects(roost.link('carol', 'code', 'browser'), /another user/)
+  await roost.link('ann', 'code', 'browser')
+  await server.welcome()
+  assert.deepEqual([await texts(roost), roost.isRemoved], [['1'], false])
+})
+
+test('signing out works without a node', async (test, server) => {
+  test.mock.method(globalThis, 'fetch', () => Promise.reject(new TypeError('offline')))
+  const roost = await server.open(test, await signedUp())
+  assert.deepEqual([await roost.signOut(), roost.account], [false, undefined])
+})
+
+test('a failure of the store that is not a lack of space is reported as such', async (test, server) => {
+  const store = await signedUp()
+  const write = () => Promise.reject(new DOMException('broken', 'UnknownError'))
+  const roost = await server.open(test, { read: (work) => store.read(work), write, erase: () => store.erase(), close: () => store.close() })
+  await until(roost, () => roost.connection.is === 'storeFailed')
+})
+
+test('a deleted text is in no table of the store, and in no quote', async (test, server) => {
+  const store = await signedUp()
+  const roost = await server.open(test, store)
+  const socket = await server.welcome()
+  const say = async (seq: bigint, text: string, relation?: Relation) => {
+    const about = relation ? { relation, author: BOB, place: place(1n) } : undefined
+    const envelope = { ...entry(seq).envelope, body: Buffer.from(text), about }
+    socket.say({ case: 'entries', value: { incarnation: 1n, entries: [{ seq, envelope }] } })
+    await socket.heard.next()
+    return (await roost.messages(BOB, 1))[0]?.reply
+  }
+  await say(1n, 'secret')
+  assert.equal((await say(2n, 'reply', Relation.REPLY))?.text, 'secret')
+  assert.equal((await say(3n, '', Relation.DELETION))?.isDeleted, true)
+  for (const table of Object.keys(KEYS) as Table[]) assert.doesNotMatch(JSON.stringify(await store.read((rows) => rows.scan(table))), /secret/)
+})
+
+test('search ignores accents and the order of words', async (test, server) => {
+  const roost = await server.open(test, await signedUp())
+  await roost.send(BOB, 'Müller café')
+  assert.equal((await roost.search('cafe muller', 9)).length, 1)
+})
+
+test('a quote names the real author of its message', async (test, server) => {
+  const roost = await server.open(test, await signedUp())
+  const socket = await server.welcome()
+  const about = { relation: Relation.REPLY, author: 'shop', place: place(1n) }
+  const reply = { seq: 2n, envelope: { ...entry(2n).envelope, about } }
+  socket.say({ case: 'entries', value: { incarnation: 1n, entries: [entry(1n), reply] } })
+  await socket.heard.next()
+  assert.equal((await roost.messages(BOB, 1))[0]?.reply?.author, BOB)
+})
+
+test('a sender can neither backdate a chat nor react with a text', async (test, server) => {
+  const roost = await server.open(test, await signedUp())
+  const socket = await server.welcome()
+  const say = async (seq: bigint, fields: object) => {
+    socket.say({ case: 'entries', value: { incarnation: 1n, entries: [{ seq, envelope: { ...entry(seq).envelope, ...fields } }] } })
+    await socket.heard.next()
+  }
+  const about = { relation: Relation.REACTION, author: BOB, place: place(1n) }
+  await say(1n, { sentAtMs: 2_000n })
+  await say(2n, { sentAtMs: 1_000n })
+  await say(3n, { about, body: Buffer.from('👍🏽') })
+  await say(4n, { about, body: Buffer.from('Pay me') })
+  assert.equal((await roost.chat(BOB)).atMs, 2_000)
+  assert.deepEqual((await roost.messages(BOB, 2))[0]?.reactions, { [BOB]: '👍🏽' })
+})
+
+test('the groups of one sender leave a program room for other senders', async (test, server) => {
+  const roost = await server.open(test, await signedUp())
+  let release = (): void => {}
+  const released = new Promise<void>((resolve) => (release = resolve))
+  const handled: string[] = []
+  roost.answer(({ author }) => (handled.push(author), author === BOB ? release() : released))
+  const socket = await server.welcome()
+  for (let number = 1; number <= 71; number++) {
+    const { seq, envelope } = entry(BigInt(number))
+    const fields = number <= 70 ? { from: 'carol', group: `group.${number}` } : {}
+    socket.say({ case: 'entries', value: { incarnation: 1n, entries: [{ seq, envelope: { ...envelope, ...fields } }] } })
+  }
+  for (let waits = 0; waits < 1_000 && handled.length < 71; waits++) await new Promise((resolve) => setTimeout(resolve, 10))
+  assert.deepEqual([handled.indexOf(BOB), handled.length], [4, 71])
+})
+
+test('a program that hangs in one chat answers the others, but not the answer of a program', async (test, server) => {
+  const roost = await server.open(test, await signedUp())
+  roost.answer(({ chat, content }) => (chat === 'carol' ? new Promise(() => {}) : `re ${textOf(content)}`))
+  const entries = [{ from: 'carol' }, { id: 'reply.1' }, {}].map((fields, at) => {
+    const { seq, envelope } = entry(BigInt(at + 1))
+    return { seq, envelope: { ...envelope, ...fields } }
+  })
+  const socket = await server.welcome()
+  socket.say({ case: 'entries', value: { incarnation: 1n, entries } })
+  await until(roost, async () => (await texts(roost)).includes('re 3'))
+  assert.deepEqual(await texts(roost), ['2', '3', 're 3'])
+  assert.match((await roost.messages(BOB, 1))[0]?.id ?? '', /^reply\./)
+})
+
+test('a blocked person gets no signals', async (test, server) => {
+  answerCalls(test, () => new Uint8Array())
+  const roost = await server.open(test, await signedUp())
+  const socket = await server.welcome()
+  await roost.setBlocked(BOB, true)
+  for (const user of [BOB, 'carol']) {
+    roost.askPresence(user)
+    roost.typing(user, true)
+  }
+  const signal = await socket.heard.next()
+  assert.equal(signal.case === 'signal' && signal.value.to, 'carol')
+})
+
+test('a large address book is looked up in parts', async (test, server) => {
+  const asked: number[] = []
+  answerCalls(test, (_, request) => (asked.push(fromBinary(FindContactsRequestSchema, request).phones.length), new Uint8Array()))
+  const roost = await server.open(test, await signedUp())
+  await roost.findContacts(Array(1_500).fill('+4915100000001'))
+  assert.deepEqual(asked, [1_000, 500])
 })

@@ -5,17 +5,19 @@ import { create, fromBinary, toBinary } from '@bufbuild/protobuf'
 import { takeEntries } from '../src/core/inbox.js'
 import { drop } from '../src/core/files.js'
 import { write } from '../src/core/outbox.js'
+import { sendable } from '../src/core/restoration.js'
 import { type Account, type Message, type Store } from '../src/core/store.js'
 import { Files } from '../src/files.js'
 import { Code, EntriesSchema, EnvelopeSchema, FileSchema, Kind } from '../src/gen/roost/v1/messaging_pb.js'
 import { openIndexedDb } from '../src/indexeddb.js'
+import { png } from './images.js'
 
 const [ANN, BOB, CAROL] = ['+4915100000001', '+4915100000002', '+4915100000003']
 const account: Account = { user: ANN, device: 1, key: new Uint8Array(32), deviceName: 'browser' }
-const PHOTO = new Uint8Array(1_200_000).map((_, at) => at * 7)
+const PHOTO = png(4_000, 3_000, 1_200_000)
 
 /** What a request meets instead of an answer. */
-type Fault = 'none' | 'no connection' | 'no answer' | Code
+type Fault = 'none' | 'no connection' | 'no answer' | 'proxy: 404' | 'proxy: 200' | Code
 
 /** The files of a small server. `faults` are used up one by one, by method. */
 class Server {
@@ -29,6 +31,7 @@ class Server {
     this.asked.push(`${method} ${host}`)
     const fault = this.faults[method]?.shift()
     if (fault === 'no connection') throw new TypeError('fetch failed')
+    if (fault === 'proxy: 404' || fault === 'proxy: 200') return new Response('<h1>No backend</h1>', { status: Number(fault.slice(-3)) })
     if (typeof fault === 'number') return Response.json({ code: Code[fault] }, { status: 400 })
     const answer = await this.#answer(method, pathname, new Headers(headers), body as Blob)
     if (fault === 'no answer') throw new TypeError('the connection broke')
@@ -44,7 +47,7 @@ class Server {
       this.files.set(name, { size: Number(headers.get('upload-length')), bytes: new Uint8Array(), to })
       return new Response(null, { status: 201, headers: { location: `/media/${ANN}/${name}` } })
     }
-    if (!file) return new Response(null, { status: 404 })
+    if (!file) return Response.json({ code: 'NOT_FOUND' }, { status: 404 })
     if (action === 'release') this.released.push(id)
     if (method === 'DELETE') this.files.delete(id)
     if (method === 'GET') {
@@ -87,7 +90,7 @@ async function page(until = async () => (await store.read((rows) => rows.scan('t
   lost.abort()
 }
 
-const photo = { is: 'file', content: new Blob([PHOTO], { type: 'image/jpeg' }), name: 'lake.jpg', text: 'The lake' } as const
+const photo = { is: 'file', bytes: PHOTO, type: 'image/jpeg', name: 'lake.jpg', text: 'The lake' } as const
 const send = (to = BOB): Promise<void> => store.write((rows) => write(rows, account, to, photo, `photo ${names++}`, 1_000))
 const message = async (chat = BOB): Promise<Message | undefined> => (await store.read((rows) => rows.scan('messages', { first: [chat], last: [chat, Infinity] })))[0]
 
@@ -105,6 +108,7 @@ const situations: { name: string; faults?: Server['faults']; asked: number; is?:
   { name: 'a piece gets lost', faults: { PATCH: ['no connection'] }, asked: 6 },
   { name: 'a piece arrives and its answer gets lost', faults: { PATCH: ['no answer'] }, asked: 5 },
   { name: 'the last answer gets lost', faults: { PATCH: ['none', 'none', 'no answer'] }, asked: 5 },
+  { name: 'a proxy answers with a page', faults: { POST: ['proxy: 200'], PATCH: ['proxy: 200'] }, asked: 7 },
   { name: 'the server is busy', faults: { POST: [Code.OVERLOADED] }, asked: 5 },
   { name: 'the server forgets the upload', faults: { PATCH: ['no connection'], HEAD: [Code.NOT_FOUND] }, asked: 7 },
   { name: 'the file is too large', faults: { POST: [Code.TOO_LARGE] }, asked: 1, is: { is: 'refused', code: Code.TOO_LARGE } },
@@ -152,15 +156,15 @@ test('a file whose message is deleted during the upload is not sent, and leaves 
   assert.deepEqual(await store.read((rows) => rows.scan('files')), [])
 })
 
-test('a text does not wait for an upload, and files of a chat leave in order', async () => {
+test('a text waits for the files before it, and these leave in order', async () => {
   server.faults = { PATCH: Array(4).fill('no connection') }
   await send()
   await send()
   await send(CAROL)
   await store.write((rows) => write(rows, account, BOB, { is: 'text', text: 'See?' }, 'text', 1_000))
-  assert.equal((await store.read((rows) => rows.scan('outbox'))).length, 1)
+  assert.deepEqual(await store.read((rows) => sendable(rows, ANN, {})), [])
   await page()
-  const queued = await store.read((rows) => rows.scan('outbox', { first: [BOB], last: [BOB, Infinity] }))
+  const queued = await store.read((rows) => sendable(rows, ANN, { first: [BOB], last: [BOB, Infinity] }))
   assert.deepEqual(queued.map(({ kind }) => kind), [Kind.FILE, Kind.FILE, Kind.TEXT])
   const [first = '', second = ''] = queued.filter(({ kind }) => kind === Kind.FILE).map(({ body }) => fromBinary(FileSchema, body).id)
   assert.ok(first < second)
@@ -174,12 +178,20 @@ async function receive(id: string, size: number, type = 'image/jpeg'): Promise<v
 
 test('a picture is loaded by itself, stored, and released', async () => {
   server.files.set('lake', { size: PHOTO.length, bytes: PHOTO, to: BOB })
-  server.faults = { GET: ['no connection', Code.UNAVAILABLE], POST: ['no connection'] }
+  server.faults = { GET: ['no connection', 'proxy: 404', 'proxy: 200'], POST: ['no connection'] }
   await receive('lake', PHOTO.length)
   await page()
   const row = await store.read((rows) => rows.scan('files'))
-  assert.ok(Buffer.from((await row[0]?.content.arrayBuffer()) ?? new ArrayBuffer()).equals(PHOTO))
+  assert.ok(Buffer.from(row[0]?.bytes ?? []).equals(PHOTO))
   assert.deepEqual(server.released, ['lake'])
+})
+
+test('a picture that is too large to decode becomes an ordinary file', async () => {
+  server.files.set('bomb', { size: 33, bytes: png(16_000, 16_000), to: BOB })
+  await receive('bomb', 33)
+  await page()
+  const { content } = (await message()) ?? {}
+  assert.equal(content?.is === 'file' && content.file.type, 'application/octet-stream')
 })
 
 test('a message says when the server does not have its picture any more', async () => {

@@ -4,7 +4,7 @@ import 'fake-indexeddb/auto'
 import { create, type MessageInitShape, toBinary } from '@bufbuild/protobuf'
 import { takeEntries } from '../src/core/inbox.js'
 import { answered, type Draft, write, writeAgain } from '../src/core/outbox.js'
-import { type Account, keep, type Message, ROOST_CHAT, type Store, value } from '../src/core/store.js'
+import { type Account, keep, type Message, PRESENCE_HIDDEN, ROOST_CHAT, type Store, value } from '../src/core/store.js'
 import { takeReceipts } from '../src/core/ticks.js'
 import {
   EntriesSchema,
@@ -258,4 +258,20 @@ test('a group is one chat, with its members as authors', async () => {
   assert.deepEqual(await shown(GROUP), ['change', 'welcome', 'hello'])
   const person = await store.read((rows) => rows.get('people', GROUP))
   assert.equal(person?.name, 'Friends')
+})
+
+test('pictures are downloaded up to a limit per chat, and not from a blocked person', async () => {
+  const body = toBinary(FileSchema, create(FileSchema, { id: 'a', type: 'image/png', size: 16n << 20n }))
+  const picture = (id: number, from = BOB) => text(`picture ${id}`, { from, group: GROUP, kind: Kind.FILE, body })
+  const downloads = async () => (await store.read((rows) => rows.scan('transfers'))).length
+  await send('Hello', 'a', 1, GROUP)
+  await receive(1, notice({ case: 'blockChanged', value: { user: 'eve', blocked: true } }), picture(0, 'eve'))
+  assert.equal(await downloads(), 0)
+  await receive(3, ...[1, 2, 3, 4, 5, 6].map((id) => picture(id)))
+  assert.equal(await downloads(), 3)
+})
+
+test('a new device learns that presence is hidden from a contact', async () => {
+  await receive(1, notice({ case: 'contactChanged', value: { contact: { user: BOB, isAsked: true, groups: [PRESENCE_HIDDEN] } } }))
+  assert.equal((await store.read((rows) => rows.get('people', BOB)))?.isSeen, false)
 })

@@ -263,7 +263,7 @@ test('a copy that comes again gets the ticks of its new place', async (scene) =>
 })
 
 test('a picture whose file was lost is loaded when its message comes again', async (scene, test) => {
-  test.mock.method(globalThis, 'fetch', async (url: string) => (url.includes('/new') ? new Response('lake') : new Response(null, { status: 404 })))
+  test.mock.method(globalThis, 'fetch', async (url: string) => (url.includes('/new') ? new Response('lake') : Response.json({ code: 'NOT_FOUND' }, { status: 404 })))
   const picture = (id: string) => ({ kind: Kind.FILE, body: toBinary(FileSchema, create(FileSchema, { id, type: 'image/png', size: 4n })) })
   const file = async () => {
     const { content } = await scene.message(0)

@@ -1,12 +1,13 @@
 import assert from 'node:assert/strict'
-import { appendFile, mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
+import { spawnSync } from 'node:child_process'
+import { mkdtemp, readdir, readFile, rm, stat, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { after, test } from 'node:test'
 import 'fake-indexeddb/auto'
 import type { Message, Store } from '../src/core/store.js'
 import { openIndexedDb } from '../src/indexeddb.js'
-import { openLog } from '../src/log.js'
+import { openSqlite } from '../src/sqlite.js'
 
 const directory = await mkdtemp(join(tmpdir(), 'roost-store-'))
 after(() => rm(directory, { recursive: true }))
@@ -26,7 +27,7 @@ const orders = async (store: Store, range: Parameters<Parameters<Parameters<Stor
 
 const stores: Record<string, (name: string) => Promise<Store>> = {
   IndexedDB: (name) => openIndexedDb(name),
-  'log file': (name) => openLog(join(directory, name)),
+  SQLite: async (name) => openSqlite(join(directory, name)),
 }
 
 for (const [kind, open] of Object.entries(stores)) {
@@ -38,6 +39,7 @@ for (const [kind, open] of Object.entries(stores)) {
       rows.put('messages', message('c', 9))
     })
     assert.deepEqual(await orders(store, { first: ['b'], last: ['b', Infinity] }), ['b1', 'b2', 'b3', 'b20'])
+    assert.deepEqual(await orders(store, { last: ['b'] }), ['a9'])
     const back = { first: ['b'], last: ['b', 19], isBackwards: true, limit: 2 }
     assert.deepEqual(await orders(store, back), ['b3', 'b2'])
     const rest = await store.write(async (rows) => {
@@ -65,39 +67,39 @@ for (const [kind, open] of Object.entries(stores)) {
     await store.write(async (rows) => {
       rows.put('messages', message('a', 1))
       rows.put('messages', message('a', 2))
-      rows.put('files', { chat: 'a', order: 2, content: new Blob(['a lake'], { type: 'image/png' }) })
+      rows.put('files', { chat: 'a', order: 2, bytes: Buffer.from('a lake') })
     })
     await store.write(async (rows) => rows.delete('messages', ['a', 1]))
     store.close()
     const again = await open('durable')
     assert.deepEqual(await orders(again, {}), ['a2'])
     const file = await again.read((rows) => rows.get('files', ['a', 2]))
-    assert.equal(file?.content.type, 'image/png')
-    assert.equal(await (file?.content as Blob).text(), 'a lake')
+    assert.equal(new TextDecoder().decode(file?.bytes), 'a lake')
     await again.erase()
     assert.deepEqual(await orders(again, {}), [])
     again.close()
   })
 }
 
-test('log file: a record that a crash has cut off is removed, and damage is an error', async () => {
-  const path = join(directory, 'torn')
-  const store = await openLog(path)
-  await store.write(async (rows) => rows.put('messages', message('a', 1)))
-  await store.write(async (rows) => rows.put('messages', message('a', 2)))
+test('SQLite: the file is private, and one program at a time opens it', async () => {
+  const path = join(directory, 'private')
+  const store = openSqlite(path)
+  assert.equal((await stat(path)).mode & 0o777, 0o600)
+  assert.throws(() => openSqlite(path), /in use by another program/)
+  const read = `new (require('node:sqlite').DatabaseSync)(process.argv[1]).exec('SELECT * FROM chats')`
+  assert.match(spawnSync(process.execPath, ['-e', read, path]).stderr.toString(), /locked/)
   store.close()
-  const whole = await readFile(path)
-  await appendFile(path, whole.subarray(0, 20))
-  const again = await openLog(path)
-  await again.write(async (rows) => rows.put('messages', message('a', 3)))
-  assert.deepEqual(await orders(again, {}), ['a1', 'a2', 'a3'])
-  again.close()
-  await appendFile(path, new Uint8Array(64))
-  const zeroed = await openLog(path)
-  assert.deepEqual(await orders(zeroed, {}), ['a1', 'a2', 'a3'])
-  zeroed.close()
-  for (const damaged of [2, 20]) {
-    await writeFile(path, whole.map((byte, at) => (at === damaged ? byte ^ 1 : byte)))
-    await assert.rejects(openLog(path), /damaged at byte 0/)
+  await writeFile(path, 'something else'.repeat(100))
+  assert.throws(() => openSqlite(path), /cannot open/)
+})
+
+test('SQLite: a deleted row leaves neither its content nor its size in any file', async () => {
+  const store = openSqlite(join(directory, 'deletion'))
+  await store.write(async (rows) => rows.put('files', { chat: 'a', order: 1, bytes: Buffer.from('secret'.repeat(1e6)) }))
+  await store.write(async (rows) => rows.delete('files', ['a', 1]))
+  for (const name of (await readdir(directory)).filter((name) => name.startsWith('deletion'))) {
+    const bytes = await readFile(join(directory, name))
+    assert.ok(!bytes.includes('secret') && bytes.length < 1e6, name)
   }
+  store.close()
 })

@@ -73,8 +73,7 @@ impl Program {
 
     pub(super) fn start(&self) -> Result<Process> {
         let mut child = Command::new("node")
-            // Before version 22, Node.js has no WebSocket without this.
-            .args(["--experimental-websocket", "--no-warnings", SCRIPT])
+            .args(["--no-warnings", SCRIPT])
             .env("NODE_EXTRA_CA_CERTS", &self.certificate)
             .env("ROOST_DEVICE", &self.settings)
             .stdin(Stdio::piped())

@@ -3,6 +3,7 @@
 import { type ReactNode, useState } from 'react'
 import { type ChatEntry, isGroup, isPicture, type MessageEntry, textOf } from 'roost-client'
 import { texts } from '../element/texts'
+import { excerpt, previewText } from '../excerpt'
 import { homeUrl } from '../home'
 import { nameOf, shortNameOf } from '../names'
 import { arrows } from '../parts/arrows'
@@ -14,12 +15,13 @@ import { isEvent, useEventText } from '../talk/event'
 import { shortTime, words } from '../words'
 import { Notes } from './notes'
 
-export function Chats(props: { current?: string; isArchive: boolean; typing: Record<string, string> }): ReactNode {
+export function Chats(props: { current?: string; isArchive: boolean; typing: ReadonlyMap<string, string> }): ReactNode {
   const { current, isArchive, typing } = props
   const [term, setTerm] = useState('')
   const chats = useChats()
   const shown = chats?.filter((chat) => chat.last !== undefined || chat.draft || isGroup(chat.id)) ?? []
   const archived = shown.filter((chat) => chat.isArchived)
+  const archivedUnread = archived.reduce((sum, { unread }) => sum + unread, 0)
   const listed = isArchive ? archived : shown.filter((chat) => !chat.isArchived)
   return (
     <>
@@ -49,14 +51,14 @@ export function Chats(props: { current?: string; isArchive: boolean; typing: Rec
             </li>
           )}
           {listed.map((chat) => (
-            <Entry key={chat.id} chat={chat} isCurrent={chat.id === current} typing={typing[chat.id]} />
+            <Entry key={chat.id} chat={chat} isCurrent={chat.id === current} typing={typing.get(chat.id)} />
           ))}
           {!isArchive && archived.length > 0 && (
             <li>
               <a className="chat old" href="#archive">
                 <Icon name="archive" />
                 <span>{words.archived}</span>
-                <span className="num">{archived.length}</span>
+                {archivedUnread > 0 ? <Unread count={archivedUnread} isMuted={archived.every(({ unread, isMuted }) => isMuted || !unread)} /> : <span className="num">{archived.length}</span>}
               </a>
             </li>
           )}
@@ -84,21 +86,28 @@ function Entry({ chat, isCurrent, typing }: { chat: ChatEntry; isCurrent: boolea
               <span className="now">{words.isTyping}</span>
             ) : chat.draft ? (
               <>
-                <span className="now">{words.draft}</span> {chat.draft}
+                <span className="now">{words.draft}</span> {excerpt(chat.draft)}
               </>
             ) : (
-              lastMessage && <Preview message={lastMessage} />
+              <>
+                {chat.isAsking && isGroup(id) && <span className="now">{words.request} </span>}
+                {lastMessage && <Preview message={lastMessage} />}
+              </>
             )}
           </span>
         </span>
-        {unread > 0 && (
-          <span className={isMuted ? 'count quiet' : 'count'}>
-            <span aria-hidden="true">{unread}</span>
-            <span className="hide">{words.unread(unread)}</span>
-          </span>
-        )}
+        {unread > 0 && <Unread count={unread} isMuted={isMuted} />}
       </a>
     </li>
+  )
+}
+
+function Unread({ count, isMuted }: { count: number; isMuted?: boolean }): ReactNode {
+  return (
+    <span className={isMuted ? 'count quiet' : 'count'}>
+      <span aria-hidden="true">{count}</span>
+      <span className="hide">{words.unread(count)}</span>
+    </span>
   )
 }
 
@@ -112,7 +121,7 @@ function Preview({ message }: { message: MessageEntry }): ReactNode {
     <>
       {isMine && (
         <span className="pre">
-          {sent?.is === 'refused' || sent?.is === 'expired' ? <Icon name="alert" label={words.notArrived} /> : <Tick sent={sent} />}
+          {sent?.is === 'refused' || sent?.is === 'expired' || sent?.is === 'unknown' ? <Icon name="alert" label={words.notArrived} /> : <Tick sent={sent} />}
         </span>
       )}
       {isGroup(chat) && !isMine && <Author id={author} />}
@@ -121,7 +130,7 @@ function Preview({ message }: { message: MessageEntry }): ReactNode {
           <Icon name={isPicture(content.file) ? 'photo' : 'file'} />
         </span>
       )}
-      {textOf(content) || words.photo}
+      {previewText(content)}
     </>
   )
 }
@@ -134,7 +143,7 @@ const EventPreview = ({ message }: { message: MessageEntry }): ReactNode => useE
 
 function Found({ term, chats, current }: { term: string; chats: ChatEntry[]; current?: string }): ReactNode {
   const people = chats.filter((chat) => matches(chat, term))
-  const messages = useStored(`search ${term}`, (roost, unwanted) => roost.search(term, FOUND_MAX, unwanted), () => false)
+  const messages = useStored(`search ${term}`, (roost, unwanted) => roost.search(term, FOUND_MAX, unwanted))
   return (
     <div className="chats" onKeyDown={arrows('.chat')}>
       {people.length > 0 && <h2 className="shelf">{words.people}</h2>}
@@ -159,7 +168,9 @@ const FOUND_MAX = 50
 function FoundMessage({ message, term }: { message: MessageEntry; term: string }): ReactNode {
   const chat = useChat(message.chat)
   const text = textOf(message.content)
-  const at = Math.max(0, text.toLocaleLowerCase().indexOf(term.toLocaleLowerCase()))
+  const found = text.toLocaleLowerCase().indexOf(term.toLocaleLowerCase())
+  // Only an exact match is marked.
+  const [at, end] = found < 0 ? [0, 0] : [found, found + term.length]
   const from = Math.max(0, at - 20)
   return (
     <li>
@@ -173,8 +184,8 @@ function FoundMessage({ message, term }: { message: MessageEntry; term: string }
           <span className="one" dir="auto">
             {from > 0 && '…'}
             {text.slice(from, at)}
-            <mark>{text.slice(at, at + term.length)}</mark>
-            {text.slice(at + term.length)}
+            {end > 0 && <mark>{text.slice(at, end)}</mark>}
+            {excerpt(text.slice(end))}
           </span>
         </span>
       </a>

@@ -2,8 +2,8 @@
 
 import { type ReactNode, useEffect, useState } from 'react'
 import { Icon } from '../parts/icon'
-import { SignOut } from '../rooms/leave'
-import { useConnection, useStored } from '../roost'
+import { go, SIGN_IN_ADDRESS } from '../place'
+import { useConnection, useRoost, useStored } from '../roost'
 import { useUpdate } from '../update'
 import { words } from '../words'
 
@@ -19,6 +19,8 @@ export function Notes(): ReactNode {
       return <Offline />
     case 'full':
       return <Note icon="alert" title={words.storageFull} text={words.storageFullHint} />
+    case 'storeFailed':
+      return <Note icon="alert" title={words.storageFailed} text={words.storageFailedHint} />
     case 'ended':
       return <SignedOut />
     case 'online':
@@ -37,13 +39,8 @@ function Offline(): ReactNode {
 }
 
 function SignedOut(): ReactNode {
-  const [isAsking, setAsking] = useState(false)
-  return (
-    <>
-      <Note icon="alert" title={words.signedOut} text={words.signedOutHint} action={words.startAgain} onPress={() => setAsking(true)} />
-      {isAsking && <SignOut onClose={() => setAsking(false)} />}
-    </>
-  )
+  if (!useRoost().isRemoved) return <Note icon="alert" title={words.sessionEnded} text={words.sessionEndedHint} />
+  return <Note icon="alert" title={words.signedOut} text={words.signedOutHint} action={words.startAgain} onPress={() => go(SIGN_IN_ADDRESS)} />
 }
 
 function Note(props: { icon: string; title: string; text?: string; action?: string; onPress?: () => void }): ReactNode {

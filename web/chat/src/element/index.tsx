@@ -9,11 +9,12 @@ import { Code, type Refusal, roostId } from 'roost-client'
 import { chatAddress, go } from '../place'
 import { language, words } from '../words'
 import { Login, openDevice, userIn } from './login'
+import type { RoostChatElement } from './roost-chat'
 
 /** The node that has served this script. In a bundle of the site, the attribute `nodes` names them. */
 const HOME = new URL('.', new URL(document.currentScript?.getAttribute('src') ?? '/', location.href)).href
 
-class RoostChat extends HTMLElement {
+class RoostChat extends HTMLElement implements RoostChatElement {
   static readonly observedAttributes = ['token', 'nodes', 'chat']
   readonly #page = Object.assign(document.createElement('div'), { className: 'page', lang: language, dir: words.direction })
   readonly #sight = new IntersectionObserver((entries) => {

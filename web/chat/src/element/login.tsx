@@ -4,6 +4,7 @@ import { type ReactNode, useEffect, useState, useSyncExternalStore } from 'react
 import { Code, open, Refusal, type Roost, userOf } from 'roost-client'
 import { Panes } from '../app'
 import { browserName } from '../names'
+import { ErrorBoundary } from '../parts/error_boundary'
 import { Icon } from '../parts/icon'
 import { addGroups, Device, OnScreen, useConnection, useRoost } from '../roost'
 import { words } from '../words'
@@ -39,7 +40,9 @@ export function Login({ nodes, isOnScreen, ...props }: Props & { nodes: string; 
   return (
     <OnScreen value={isOnScreen}>
       <Opened key={`${user} ${nodes}`} user={user} nodes={nodes}>
-        <Entrance {...props} />
+        <ErrorBoundary>
+          <Entrance {...props} />
+        </ErrorBoundary>
       </Opened>
     </OnScreen>
   )

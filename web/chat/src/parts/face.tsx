@@ -1,7 +1,7 @@
 /** Names, pictures and ticks, as they stand in several places. */
 
 import type { ReactNode } from 'react'
-import { type ChatEntry, isGroup, type Person, ROOST_CHAT, type Sent } from 'roost-client'
+import { type ChatEntry, isGroup, isService, type Person, ROOST_CHAT, type Sent } from 'roost-client'
 import { nameOf } from '../names'
 import { useChat } from '../roost'
 import { words } from '../words'
@@ -18,15 +18,17 @@ export function hueOf(id: string): number {
   return (hash * 137) % 360
 }
 
+/** An avatar. The mark of a service reaches beyond the picture, where no user can draw. */
 export function Face({ id, person, small }: { id: string; person?: Person; small?: boolean }): ReactNode {
-  const picture = useAddress(person?.picture, person?.pictureType)
+  const picture = useAddress(person?.picture)
   const group = isGroup(id)
   const kind = `face ${group ? 'group' : ''} ${small ? 's' : ''}`
-  const initials = initialsOf(person?.name ?? '')
+  const initials = initialsOf(person?.name || (isService(id) ? id : ''))
   const icon = id === ROOST_CHAT ? 'info' : group ? 'people' : 'person'
   return (
-    <span className={kind} style={{ '--hue': hueOf(id) } as object} aria-hidden="true">
-      {picture ? <img src={picture} alt="" /> : initials || <Icon name={icon} />}
+    <span className={kind} style={{ '--hue': hueOf(id) } as object}>
+      <span aria-hidden="true">{picture ? <img src={picture} alt="" /> : initials || <Icon name={icon} />}</span>
+      {isService(id) && <Icon name="verified" label={words.service} />}
     </span>
   )
 }
@@ -45,6 +47,7 @@ const TICKS: Record<Sent['is'], { icon: string; kind: string; label: string } | 
   delivered: { icon: 't-two', kind: '', label: words.delivered },
   read: { icon: 't-read', kind: 'read', label: words.read },
   expired: undefined,
+  unknown: undefined,
   refused: undefined,
 }
 

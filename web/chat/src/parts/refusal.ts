@@ -1,13 +1,17 @@
-import { Code, Refusal } from 'roost-client'
+import { Code, isStoreFull, Refusal, SignedOut } from 'roost-client'
 import { words } from '../words'
 
-/** What a refusal of the server means, in words for people. */
+/** What an error of the server or the store means, in words for people. */
 export function reasonOf(error: unknown): string {
-  const code = error instanceof Refusal ? error.code : Code.UNAVAILABLE
-  return wordsOf(code)
+  if (error instanceof Refusal) return wordsOf(error.code)
+  if (error instanceof SignedOut) return words.signedOut
+  if (isStoreFull(error)) return words.storageFull
+  return error instanceof DOMException ? words.storageFailed : wordsOf(Code.UNAVAILABLE)
 }
 
 export function wordsOf(code: number): string {
+  // The users of an app have no phone numbers.
+  if (IS_ELEMENT && code === Code.NOT_FOUND) return words.noSuchChat
   return words.refusals[Code[code] ?? ''] ?? words.refusedOtherwise
 }
 

@@ -160,14 +160,14 @@ export function Question(props: { title: string; text?: string; answers: Answer[
 }
 
 /** Work with the server: whether it runs, and why it failed. */
-export function useWork(): { isBusy: boolean; error: string; run: (work: () => Promise<void>) => void; clear: () => void } {
+export function useWork(explain = reasonOf): { isBusy: boolean; error: string; run: (work: () => Promise<void>) => void; clear: () => void } {
   const [isBusy, setBusy] = useState(false)
   const [error, setError] = useState('')
   const run = (work: () => Promise<void>): void => {
     setBusy(true)
     setError('')
     work()
-      .catch((error: unknown) => setError(reasonOf(error)))
+      .catch((error: unknown) => setError(explain(error)))
       .finally(() => setBusy(false))
   }
   return { isBusy, error, run, clear: () => setError('') }

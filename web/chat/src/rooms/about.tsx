@@ -1,13 +1,13 @@
 /** About a person or a group, and what can be done with the chat. */
 
 import type { ReactNode } from 'react'
-import { type ChatEntry, isGroup, Subscription } from 'roost-client'
-import { isPerson, nameOf, shortNameOf, spaced } from '../names'
+import { type ChatEntry, isGroup, isService } from 'roost-client'
+import { fullAddressOf, isPerson, isTrusted, nameOf, shortNameOf } from '../names'
 import { Face } from '../parts/face'
 import { Icon } from '../parts/icon'
 import { Failure, Room, Row, useWork } from '../parts/room'
 import { chatAddress } from '../place'
-import { isAbout, useChat, useRoost, useStored } from '../roost'
+import { setBlocked, useChat, useRoost } from '../roost'
 import { words } from '../words'
 import { Group } from './group'
 
@@ -28,26 +28,17 @@ function Person({ chat }: { chat: ChatEntry }): ReactNode {
   const roost = useRoost()
   const work = useWork()
   const { id, person } = chat
-  const blocked = useStored(`blocked ${id}`, async (roost) => (await roost.accounts.listBlocked({})).users.includes(id), isAbout(id))
-  const toggle = (): void =>
-    work.run(async () => {
-      await roost.accounts.setBlocked({ user: id, blocked: !blocked })
-      await roost.change(id, {})
-    })
-  const show = (): void =>
-    work.run(async () => {
-      const step = person?.isSeen ? Subscription.UNSUBSCRIBED : Subscription.SUBSCRIBED
-      await roost.accounts.subscribe({ user: id, step })
-    })
+  const blocked = person?.isBlocked ?? false
+  const toggle = (): void => work.run(() => setBlocked(roost, id, !blocked))
+  const show = (): void => work.run(() => roost.setPresenceShared(id, !person?.isSeen))
   const name = nameOf(id, person)
   return (
     <Room title={words.aboutChat} back={chatAddress(id)}>
       <div className="self">
         <Face id={id} person={person} />
         <h2 dir="auto">{name}</h2>
-        <p>
-          <bdi>{spaced(id)}</bdi>
-        </p>
+        <p>{isService(id) ? words.serviceHint : <bdi>{fullAddressOf(id)}</bdi>}</p>
+        {!isTrusted(id, person) && <p>{words.notInContacts}</p>}
       </div>
       <ChatRows chat={chat} />
       <Failure text={work.error} />
@@ -75,7 +66,7 @@ function Person({ chat }: { chat: ChatEntry }): ReactNode {
         </ul>
       )}
       <ul className="rows">
-        {blocked !== undefined && <Row icon="block" name={blocked ? words.unblock : words.block} isBad={!blocked} onPress={toggle} />}
+        <Row icon="block" name={blocked ? words.unblock : words.block} isBad={!blocked} onPress={toggle} />
       </ul>
     </Room>
   )

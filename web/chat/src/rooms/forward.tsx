@@ -1,7 +1,8 @@
 /** Sends a message to other chats. */
 
 import { type ReactNode, useState } from 'react'
-import { type MessageEntry, type Roost, ROOST_CHAT, textOf } from 'roost-client'
+import { isPicture, type MessageEntry, pictureOf, type Roost, ROOST_CHAT } from 'roost-client'
+import { previewText } from '../excerpt'
 import { nameOf } from '../names'
 import { useAddress } from '../parts/address'
 import { hueOf, useName } from '../parts/face'
@@ -16,10 +17,11 @@ export function Forward({ chat, order }: { chat: string; order: number }): React
   const roost = useRoost()
   const work = useWork()
   const [chosen, setChosen] = useState<string[]>([])
-  const chats = useChats()?.filter(({ id, hasLeft, last }) => id !== ROOST_CHAT && !hasLeft && last !== undefined) ?? []
+  const chats = useChats()?.filter(({ id, hasLeft, isAsking, person, last }) => id !== ROOST_CHAT && !hasLeft && !isAsking && !person?.isBlocked && last !== undefined) ?? []
   const message = useMessage(chat, order)
   const author = useName(message?.author ?? chat)
   const preview = useAddress(message?.content.is === 'file' ? message.content.file.preview : undefined)
+  const canSend = message?.content.is === 'text' || message?.content.is === 'file'
   const submit = (): void =>
     work.run(async () => {
       if (!message) return
@@ -31,7 +33,7 @@ export function Forward({ chat, order }: { chat: string; order: number }): React
   const foot = (
     <>
       <p className="one">{names.join(', ')}</p>
-      <Tool icon="send" kind="go" label={words.send} isDisabled={work.isBusy || chosen.length === 0} onPress={submit} />
+      <Tool icon="send" kind="go" label={words.send} isDisabled={!canSend || work.isBusy || chosen.length === 0} onPress={submit} />
     </>
   )
   return (
@@ -40,7 +42,7 @@ export function Forward({ chat, order }: { chat: string; order: number }): React
         <span className={preview ? 'quote has-shot' : 'quote'} style={{ '--hue': hueOf(message.author) } as object}>
           <b dir="auto">{message.isMine ? words.you : author}</b>
           <span className="one" dir="auto">
-            {textOf(message.content) || words.photo}
+            {canSend ? previewText(message.content) : <i>{words.deleted}</i>}
           </span>
           {preview && <img src={preview} alt="" />}
         </span>
@@ -56,6 +58,9 @@ async function forward(roost: Roost, message: MessageEntry, to: string): Promise
   if (content.is === 'text') return roost.send(to, content.text)
   const file = await roost.file(message)
   if (content.is !== 'file' || !file) return
-  const { name, preview, width, height } = content.file
+  const { width, height } = content.file
+  // The user has not seen the name of a picture, and its thumbnail may show something else.
+  const name = isPicture(content.file) ? file.type.replace('/', '.') : content.file.name
+  const preview = isPicture(content.file) ? (await pictureOf(file))?.preview : undefined
   return roost.send(to, { is: 'file', content: file, name, preview, width, height, text: content.text })
 }

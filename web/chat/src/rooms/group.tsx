@@ -1,12 +1,14 @@
 /** A group: its name and picture, its members and their roles, invitations, and who has a message. */
 
 import { type ReactNode, useState } from 'react'
-import { type ChatEntry, GroupRole, type Roost, textOf } from 'roost-client'
+import { type ChatEntry, Code, GroupRole, Refusal, type Roost } from 'roost-client'
+import { previewText } from '../excerpt'
 import { nameOf } from '../names'
 import { Face, Tick, useName } from '../parts/face'
 import { Wren } from '../parts/icon'
+import { reasonOf } from '../parts/refusal'
 import { type Answer, FaceChooser, Failure, NameForm, PersonRow, Qr, Question, Room, Row, useWork } from '../parts/room'
-import { chatAddress, go, goInstead } from '../place'
+import { chatAddress, go, goInstead, joinAddress } from '../place'
 import { isAbout, useMembers, useMessage, useRoost, useStored } from '../roost'
 import { dayName, timeOf, words } from '../words'
 import { People } from './new_chat'
@@ -108,7 +110,7 @@ function Invitation({ group, name }: { group: string; name: string }): ReactNode
   const invite = (): void =>
     work.run(async () => {
       const { code } = await roost.accounts.createGroupInvite({ group })
-      setLink(`${location.origin}${location.pathname}#join/${group}/${code}`)
+      setLink(`${location.origin}${location.pathname}${joinAddress(group, code, name)}`)
     })
   return (
     <>
@@ -133,19 +135,20 @@ function Invitation({ group, name }: { group: string; name: string }): ReactNode
 }
 
 /** Opens an invitation link. */
-export function Join({ group, code }: { group: string; code: string }): ReactNode {
+export function Join({ group, code, name }: { group: string; code: string; name: string }): ReactNode {
   const roost = useRoost()
-  const work = useWork()
+  const work = useWork((error) => (error instanceof Refusal && [Code.NOT_FOUND, Code.FORBIDDEN].includes(error.code) ? words.invitationEnded : reasonOf(error)))
   const join = (): void =>
     work.run(async () => {
       await roost.accounts.joinGroup({ group, code })
-      await roost.change(group, { hasLeft: false })
+      await roost.change(group, { hasLeft: false, isAsking: false })
       goInstead(chatAddress(group))
     })
   return (
     <Room title={words.invited}>
       <div className="blank">
-        <Face id={group} />
+        <Face id={group} person={{ id: group, name, atMs: 0 }} />
+        {name && <h2 dir="auto">{name}</h2>}
         <p>{words.invitedHint}</p>
         <Failure text={work.error} />
         <button type="button" className="button go" disabled={work.isBusy} onClick={join}>
@@ -173,7 +176,7 @@ export function Readers({ chat, order }: { chat: string; order: number }): React
     <Room title={words.readers} back={chatAddress(chat)}>
       {message && (
         <p className="cite">
-          <span dir="auto">{textOf(message.content) || words.photo}</span>
+          <span dir="auto">{previewText(message.content)}</span>
           <small>{words.dayAt(dayName(message.atMs), timeOf(message.atMs))}</small>
         </p>
       )}

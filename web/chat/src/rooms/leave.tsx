@@ -6,7 +6,7 @@ import { forgetNotifications } from '../notices'
 import { Icon } from '../parts/icon'
 import { Failure, Field, Question, Room, useWork } from '../parts/room'
 import { roomAddress } from '../place'
-import { useRoost, useStored } from '../roost'
+import { useConnection, useRoost, useStored } from '../roost'
 import { words } from '../words'
 
 async function signOut(roost: Roost): Promise<void> {
@@ -20,6 +20,7 @@ export function SignOut({ onClose }: { onClose: () => void }): ReactNode {
   const roost = useRoost()
   const work = useWork()
   const [isClosed, setClosed] = useState(false)
+  const isOffline = ['offline', 'connecting'].includes(useConnection().is)
   const waiting = useStored('waiting', (roost) => roost.waiting())
   if (work.error) return <Question key="error" title={words.notSignedOut} text={work.error} answers={[]} no={words.close} onClose={onClose} />
   if (waiting === undefined || isClosed) return null
@@ -27,7 +28,7 @@ export function SignOut({ onClose }: { onClose: () => void }): ReactNode {
   return (
     <Question
       title={waiting > 0 ? words.waitingQuestion(waiting) : words.signOutQuestion}
-      text={waiting > 0 ? `${words.waitingHint} ${words.signOutHint}` : words.signOutHint}
+      text={[waiting > 0 && words.waitingHint, words.signOutHint, isOffline && words.signOutOffline].filter(Boolean).join(' ')}
       answers={[{ text: waiting > 0 ? words.deleteAndSignOut : words.signOutHere, isBad: true, onPress: answer }]}
       no={words.staySignedIn}
       onClose={onClose}

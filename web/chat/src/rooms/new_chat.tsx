@@ -4,7 +4,7 @@ import { type FormEvent, type ReactNode, useEffect, useState } from 'react'
 import type { ChatEntry } from 'roost-client'
 import { Invite } from '../chats/chats'
 import { texts } from '../element/texts'
-import { isPerson, nameOf, spaced } from '../names'
+import { isPerson, isTrusted, nameOf, spaced } from '../names'
 import { Face, matches } from '../parts/face'
 import { Failure, Field, PersonRow, Room, Row, useWork } from '../parts/room'
 import { chatAddress, goInstead, roomAddress } from '../place'
@@ -36,10 +36,14 @@ export function NewChat(): ReactNode {
   }, [roost, isNumber, phone])
   const user = found?.phone === phone ? found.user : undefined
   const people = user && !known.some((chat) => chat.id === user) ? [user, ...known.map(({ id }) => id)] : known.map(({ id }) => id)
+  const onKeyDown = ({ key }: { key: string }): void => {
+    if (key === 'Enter' && people.length === 1 && people[0]) goInstead(chatAddress(people[0]))
+  }
   return (
     <Room title={words.newChat}>
-      <Field label={IS_ELEMENT ? texts.name : words.nameOrNumber} value={term} onChange={setTerm} input={{ autoFocus: true, autoComplete: 'off' }} />
+      <Field label={IS_ELEMENT ? texts.name : words.nameOrNumber} value={term} onChange={setTerm} input={{ autoFocus: true, autoComplete: 'off', onKeyDown }} />
       <Failure text={work.error} />
+      {phone && !isNumber && people.length === 0 && <p className="hint">{words.nothingFound}</p>}
       {!phone && (
         <ul className="rows">
           <Row icon="people" name={words.newGroup} href={roomAddress('group')} />
@@ -50,7 +54,7 @@ export function NewChat(): ReactNode {
           <h2 className="shelf">{IS_ELEMENT ? words.people : words.onRoost}</h2>
           <ul className="rows">
             {people.map((id) => (
-              <PersonRow key={id} id={id} small={known.some((chat) => chat.id === id && chat.person?.name) ? spaced(id) : undefined} onPress={() => goInstead(chatAddress(id))} />
+              <PersonRow key={id} id={id} small={known.some((chat) => chat.id === id && chat.person?.name && isTrusted(id, chat.person)) ? spaced(id) : undefined} onPress={() => goInstead(chatAddress(id))} />
             ))}
           </ul>
         </section>

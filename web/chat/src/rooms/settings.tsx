@@ -1,13 +1,14 @@
 /** The account: name, devices, registration lock, blocked people, and the way out. */
 
 import { type FormEvent, type ReactNode, useEffect, useState } from 'react'
+import { ROOST_CHAT } from 'roost-client'
 import { spaced } from '../names'
 import { areOn, comeAlways, turnOff, turnOn } from '../notices'
 import { Face } from '../parts/face'
 import { Icon } from '../parts/icon'
 import { FaceChooser, Failure, Field, NameForm, PersonRow, Qr, Question, Room, Row, useWork } from '../parts/room'
-import { linkAddress, type Room as RoomName, roomAddress } from '../place'
-import { isAbout, useChat, useRoost, useStored } from '../roost'
+import { goBack, linkAddress, type Room as RoomName, roomAddress } from '../place'
+import { isAbout, setBlocked, useChat, useRoost, useStored } from '../roost'
 import { dayName, words } from '../words'
 import { SignOut } from './leave'
 
@@ -18,7 +19,7 @@ export function Settings(): ReactNode {
   const me = roost.account?.user ?? ''
   const profile = useStored('profile', (roost) => roost.accounts.getProfile({ user: me }), isAbout(me))
   const known = useChat(me)?.person
-  const { name = '', picture, pictureType } = profile ?? known ?? {}
+  const { name = '', picture } = profile ?? known ?? {}
   const change = (change: { name: string } | { picture: Uint8Array<ArrayBuffer>; pictureType: string }): void =>
     work.run(async () => {
       // A profile that could not be read must not be replaced by half of one.
@@ -31,7 +32,7 @@ export function Settings(): ReactNode {
     <Room title={words.settings}>
       <div className="self">
         <FaceChooser onChoose={(picture) => change({ picture, pictureType: 'image/jpeg' })}>
-          <Face id={me} person={{ id: me, name, picture, pictureType, atMs: 0 }} />
+          <Face id={me} person={{ id: me, name, picture, atMs: 0 }} />
         </FaceChooser>
         {IS_ELEMENT && <h2 dir="auto">{name}</h2>}
         <p>
@@ -93,7 +94,7 @@ export function Devices(): ReactNode {
         {devices?.map(({ name, isCaller, seenDay }) => (
           <Row
             key={name}
-            icon={isCaller ? 'laptop' : 'phone'}
+            icon={/android|iphone|ipad|phone/i.test(name) ? 'phone' : 'laptop'}
             name={name}
             small={isCaller ? words.thisBrowser : words.lastSeen(day(seenDay))}
             onPress={isCaller ? undefined : () => setRemoving(name)}
@@ -121,6 +122,15 @@ export function LinkDevice(): ReactNode {
   const user = roost.account?.user ?? ''
   useEffect(() => {
     work.run(async () => setCode((await roost.accounts.createLinkCode({})).code))
+  }, [roost])
+  // A code works once. The list of devices shows who has used it.
+  useEffect(() => {
+    const openedMs = Date.now()
+    return roost.subscribe(async (change) => {
+      const [last] = isAbout(ROOST_CHAT)(change) ? await roost.messages(ROOST_CHAT, 1) : []
+      const isAdded = last?.content.is === 'account' && last.content.change.is === 'device-added'
+      if (isAdded && last.order >= openedMs * 1000) goBack(roomAddress('devices'))
+    })
   }, [roost])
   return (
     <Room title={words.linkDevice} back={roomAddress('devices')}>
@@ -182,11 +192,7 @@ export function Blocked(): ReactNode {
   const roost = useRoost()
   const work = useWork()
   const users = useStored('blocked', async (roost) => (await roost.accounts.listBlocked({})).users)
-  const unblock = (user: string): void =>
-    work.run(async () => {
-      await roost.accounts.setBlocked({ user, blocked: false })
-      await roost.change(user, {})
-    })
+  const unblock = (user: string): void => work.run(() => setBlocked(roost, user, false))
   return (
     <Room title={words.blockedPeople} back={roomAddress('settings')}>
       <Failure text={work.error} />

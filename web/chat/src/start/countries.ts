@@ -18,4 +18,11 @@ export function countries(): { id: string; name: string }[] {
 const isCurrent = (id: string): boolean => new Intl.Locale(`und-${id}`).region === id
 
 /** The country of this browser's language. */
-export const countryHere = (): string => new Intl.Locale(navigator.language).maximize().region?.replace(/\d+/, '') || 'US'
+export function countryHere(): string {
+  try {
+    return new Intl.Locale(navigator.language).maximize().region?.replace(/\d+/, '') || 'US'
+  } catch {
+    // WebKit passes on locales of the system that are no language tags, such as "C".
+    return 'US'
+  }
+}

@@ -4,8 +4,10 @@ import { type FormEvent, type ReactNode, useEffect, useId, useMemo, useState } f
 import { Code, type PinRequest, Refusal } from 'roost-client'
 import { Brand, Icon } from '../parts/icon'
 import { browserName, spaced } from '../names'
+import { reasonOf } from '../parts/refusal'
 import { Failure, Field, useWork } from '../parts/room'
 import { goInstead, linkOffered } from '../place'
+import { SignOut } from '../rooms/leave'
 import { addGroups, useRoost } from '../roost'
 import { words } from '../words'
 import { countries, countryHere } from './countries'
@@ -18,6 +20,7 @@ type Step =
 
 export function Start(): ReactNode {
   const [step, setStep] = useStep()
+  const user = useRoost().account?.user
   return (
     <div className="start">
       <header className="view">
@@ -29,7 +32,7 @@ export function Start(): ReactNode {
           <span className="brand">
             <Brand />
           </span>
-          {step.is === 'first' && <First onChoose={setStep} />}
+          {step.is === 'first' && (user ? <SignInAgain user={user} onChoose={setStep} /> : <First onChoose={setStep} />)}
           {step.is === 'number' && <PhoneNumber onNext={setStep} />}
           {step.is === 'pin' && <Pin step={step} onNext={setStep} />}
           {step.is === 'link' && <LinkHere onNext={setStep} />}
@@ -41,7 +44,9 @@ export function Start(): ReactNode {
 
 /** The step is kept in the browser's history: the back button works, and a phone may reload the page while its owner reads the PIN. */
 function useStep(): [Step, (step: Step) => void] {
-  const kept = (): Step => (history.state as { step?: Step } | null)?.step ?? { is: linkOffered() ? 'link' : 'first' }
+  const user = useRoost().account?.user
+  const isOffered = (): boolean => linkOffered() !== undefined && (!user || linkOffered()?.user === user)
+  const kept = (): Step => (history.state as { step?: Step } | null)?.step ?? { is: isOffered() ? 'link' : 'first' }
   const [step, setStep] = useState(kept)
   useEffect(() => {
     const follow = (): void => setStep(kept())
@@ -55,9 +60,9 @@ function useStep(): [Step, (step: Step) => void] {
   return [step, next]
 }
 
-function First({ onChoose }: { onChoose: (step: Step) => void }): ReactNode {
-  const choice = (icon: string, title: string, hint: string, step: Step): ReactNode => (
-    <button type="button" onClick={() => onChoose(step)}>
+function Choice({ icon, title, hint, onPress }: { icon: string; title: string; hint: string; onPress: () => void }): ReactNode {
+  return (
+    <button type="button" onClick={onPress}>
       <span className="pad">
         <Icon name={icon} />
       </span>
@@ -68,15 +73,38 @@ function First({ onChoose }: { onChoose: (step: Step) => void }): ReactNode {
       <Icon name="next" flips />
     </button>
   )
+}
+
+function First({ onChoose }: { onChoose: (step: Step) => void }): ReactNode {
   return (
     <>
       <h1>{words.elsewhere}</h1>
       <p className="lead">{words.elsewhereHint}</p>
       <nav className="choice">
-        {choice('phone', words.yesAdd, words.yesAddHint, { is: 'link' })}
-        {choice('seed', words.noFirst, words.noFirstHint, { is: 'number' })}
+        <Choice icon="phone" title={words.yesAdd} hint={words.yesAddHint} onPress={() => onChoose({ is: 'link' })} />
+        <Choice icon="seed" title={words.noFirst} hint={words.noFirstHint} onPress={() => onChoose({ is: 'number' })} />
       </nav>
       <p className="foot">{words.notEncrypted}</p>
+    </>
+  )
+}
+
+/** The first step for a browser that was removed from its account, and still has its chats. */
+function SignInAgain({ user, onChoose }: { user: string; onChoose: (step: Step) => void }): ReactNode {
+  const [isLeaving, setLeaving] = useState(false)
+  return (
+    <>
+      <h1>{words.startAgain}</h1>
+      <p className="lead">{words.chatsStay(`\u2066${spaced(user).replaceAll(' ', '\u00a0')}\u2069`)}</p>
+      <nav className="choice">
+        <Choice icon="phone" title={words.withCode} hint={words.yesAddHint} onPress={() => onChoose({ is: 'link' })} />
+        <Choice icon="seed" title={words.withPin} hint={words.withPinHint} onPress={() => onChoose({ is: 'number' })} />
+        <Choice icon="bin" title={words.otherNumber} hint={words.otherNumberHint} onPress={() => setLeaving(true)} />
+      </nav>
+      <p className="foot">
+        <a href="#">{words.backToChats}</a>
+      </p>
+      {isLeaving && <SignOut onClose={() => setLeaving(false)} />}
     </>
   )
 }
@@ -114,8 +142,9 @@ function Country({ value, onChange }: { value: string; onChange: (country: strin
 
 function PhoneNumber({ onNext }: { onNext: (step: Step) => void }): ReactNode {
   const roost = useRoost()
-  const work = useWork()
-  const [phone, setPhone] = useState('')
+  const work = useWork((error) => (error instanceof Refusal && error.code === Code.INVALID ? words.noSuchNumber : reasonOf(error)))
+  const user = roost.account?.user
+  const [phone, setPhone] = useState(user ?? '')
   const [country, setCountry] = useState(countryHere)
   const submit = (event: FormEvent): void => {
     event.preventDefault()
@@ -126,8 +155,8 @@ function PhoneNumber({ onNext }: { onNext: (step: Step) => void }): ReactNode {
       <h1>{words.yourNumber}</h1>
       <p className="lead">{words.yourNumberHint}</p>
       <form className="fields" onSubmit={submit}>
-        <Country value={country} onChange={setCountry} />
-        <Field label={words.phoneNumber} value={phone} onChange={setPhone} input={NUMBER} />
+        {!user && <Country value={country} onChange={setCountry} />}
+        <Field label={words.phoneNumber} value={phone} onChange={setPhone} input={{ ...NUMBER, readOnly: user !== undefined }} />
         <Failure text={work.error} />
         <p className="warn">
           <Icon name="info" />
@@ -157,7 +186,9 @@ function Pin({ step, onNext }: { step: Extract<Step, { is: 'pin' }>; onNext: (st
     event.preventDefault()
     work.run(async () => {
       try {
+        const isBack = roost.isRemoved
         await roost.signUp(request, pin.trim(), deviceName(), lock)
+        if (isBack) goInstead('#')
         await addGroups(roost)
       } catch (error) {
         const isLocked = error instanceof Refusal && error.code === Code.LOCKED
@@ -196,15 +227,19 @@ function Pin({ step, onNext }: { step: Extract<Step, { is: 'pin' }>; onNext: (st
 function LinkHere({ onNext }: { onNext: (step: Step) => void }): ReactNode {
   const roost = useRoost()
   const work = useWork()
-  const offered = linkOffered()
-  const [phone, setPhone] = useState(offered?.user ?? '')
+  const user = roost.account?.user
+  // The chats of this browser belong to one account.
+  const offered = [linkOffered()].find((link) => !user || link?.user === user)
+  const [country, setCountry] = useState(countryHere)
+  const [phone, setPhone] = useState(user ?? offered?.user ?? '')
   const [code, setCode] = useState(offered?.code ?? '')
   const submit = (event: FormEvent): void => {
     event.preventDefault()
-    const typed = code.replace(/[^a-z0-9]/gi, '').toUpperCase()
+    // Codes are Base32, which has no 0, 1 or 8.
+    const typed = code.replace(/[^a-z0-9]/gi, '').toUpperCase().replaceAll('0', 'O').replaceAll('1', 'I').replaceAll('8', 'B')
     work.run(async () => {
-      await roost.link(`+${phone.replace(/\D/g, '')}`, typed, deviceName())
-      if (offered) goInstead('#')
+      await roost.link(phone.trim(), typed, deviceName(), country)
+      if (offered || user) goInstead('#')
       await addGroups(roost)
     })
   }
@@ -212,9 +247,10 @@ function LinkHere({ onNext }: { onNext: (step: Step) => void }): ReactNode {
   return (
     <>
       <h1>{words.linkHere}</h1>
-      <p className="lead">{offered ? words.linkOffered : words.linkHereHint}</p>
+      <p className="lead">{offered ? words.linkOffered(`\u2066${(spaced(offered.user) || offered.user).slice(0, 70).replaceAll(' ', '\u00a0')}\u2069`) : words.linkHereHint}</p>
       <form className="fields" onSubmit={submit}>
-        <Field label={words.numberShown} value={phone} onChange={setPhone} input={NUMBER} />
+        {!user && !offered && <Country value={country} onChange={setCountry} />}
+        <Field label={words.phoneNumber} value={phone} onChange={setPhone} input={{ ...NUMBER, readOnly: user !== undefined }} />
         <Field label={words.code} kind="code" value={code} onChange={setCode} input={input} />
         <Failure text={work.error} />
         <button className="button go wide" disabled={work.isBusy}>

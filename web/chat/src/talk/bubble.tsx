@@ -2,16 +2,17 @@
 
 import { type KeyboardEvent, type ReactNode, type TouchEvent, useEffect, useRef, useState } from 'react'
 import { GroupRole, isPicture, type MessageEntry } from 'roost-client'
+import { excerpt } from '../excerpt'
 import { useAddress } from '../parts/address'
 import { hueOf, Tick, useName } from '../parts/face'
 import { Icon, Tool } from '../parts/icon'
 import { wordsOf, wordsOfUpload } from '../parts/refusal'
 import { Question } from '../parts/room'
 import { chatAddress, go, readersAddress } from '../place'
-import { useMembers, useRoost } from '../roost'
+import { useChat, useConnection, useMembers, useRoost } from '../roost'
 import { timeOf, words } from '../words'
 import { FileBody } from './file'
-import { linked } from './links'
+import { MessageText } from './links'
 import { Menu } from './menu'
 import type { Task } from './task'
 
@@ -32,6 +33,7 @@ export function Bubble(props: {
   const [menu, setMenu] = useState(false)
   const [isDeleting, setDeleting] = useState(false)
   const press = useRef<ReturnType<typeof setTimeout>>(undefined)
+  const canSend = useConnection().is !== 'ended'
   const isGone = content.is === 'deleted' || content.is === 'withdrawn'
   const waits = useWaits(message)
   // A ring shows how far the file is.
@@ -71,7 +73,7 @@ export function Bubble(props: {
       {!isGone && (
         <span className="acts">
           <Tool icon="smile" label={words.react} isForMouse onPress={() => setMenu(true)} />
-          {message.place && <Tool icon="reply" label={words.reply} flips isForMouse onPress={() => onTask({ is: 'reply', message })} />}
+          {canSend && message.place && <Tool icon="reply" kind="reply" label={words.reply} flips isForMouse onPress={() => onTask({ is: 'reply', message })} />}
           <Tool icon="more" label={words.more} isForMouse onPress={() => setMenu(true)} />
         </span>
       )}
@@ -92,7 +94,7 @@ function useWaits({ sent, atMs }: MessageEntry): boolean {
     const timer = setTimeout(() => setLate(true), Math.max(0, atMs + OUTLINE_AFTER_MS - Date.now()))
     return () => clearTimeout(timer)
   }, [isOpen, atMs])
-  return sent?.is === 'refused' || sent?.is === 'expired' || (isOpen && isLate)
+  return sent?.is === 'refused' || sent?.is === 'expired' || sent?.is === 'unknown' || (isOpen && isLate)
 }
 
 function By({ id }: { id: string }): ReactNode {
@@ -112,12 +114,12 @@ function Quote({ chat, reply }: { chat: string; reply: NonNullable<MessageEntry[
       type="button"
       className={preview ? 'quote has-shot' : 'quote'}
       style={{ '--hue': hueOf(reply.author) } as object}
-      disabled={reply.order === undefined}
+      disabled={reply.order === undefined || reply.isDeleted}
       onClick={() => go(chatAddress(chat, reply.order))}
     >
       <b dir="auto">{reply.author === me ? words.you : name}</b>
       <span className="one" dir="auto">
-        {reply.text || (preview && words.photo)}
+        {reply.isDeleted ? <i>{words.deleted}</i> : excerpt(reply.text) || (preview ? words.photo : <i>{words.notOnDevice}</i>)}
       </span>
       {preview && <img src={preview} alt="" />}
     </button>
@@ -130,7 +132,7 @@ function Body({ message, isLate, children }: { message: MessageEntry; isLate: bo
     case 'text':
       return (
         <p dir="auto">
-          {linked(content.text)}
+          <MessageText text={content.text} />
           {children}
         </p>
       )
@@ -173,7 +175,7 @@ function Likes({ message, reactions }: { message: MessageEntry; reactions: Recor
         const isMine = reactions[me] === emoji
         const toggle = (): void => void roost.send(message.chat, { is: 'reaction', emoji: isMine ? '' : emoji, to: message })
         return (
-          <button key={emoji} type="button" aria-pressed={isMine} aria-label={`${emoji} ${count}`} onClick={toggle}>
+          <button key={emoji} type="button" aria-pressed={isMine} aria-label={`${emoji} ${count}`} disabled={roost.isRemoved} onClick={toggle}>
             {emoji}
             {count > 1 && <b>{count}</b>}
           </button>
@@ -210,9 +212,9 @@ function Fault({ message, name, onTask }: { message: MessageEntry; name: string;
       </p>
     )
   }
-  if (sent?.is !== 'refused' && sent?.is !== 'expired') return null
+  if (sent?.is !== 'refused' && sent?.is !== 'expired' && sent?.is !== 'unknown') return null
   const reasonOf = content.is === 'file' && !content.file.id ? wordsOfUpload : wordsOf
-  const why = sent.is === 'refused' ? words.notSent(reasonOf(sent.code)) : words.expired(name)
+  const why = sent.is === 'refused' ? words.notSent(reasonOf(sent.code)) : sent.is === 'unknown' ? words.maybeSent : words.expired(name)
   return (
     <p className="failed" role="alert">
       <span>
@@ -220,7 +222,7 @@ function Fault({ message, name, onTask }: { message: MessageEntry; name: string;
         {why}
       </span>
       <span>
-        <button type="button" onClick={() => void roost.sendAgain(message)}>
+        <button type="button" disabled={roost.isRemoved} onClick={() => void roost.sendAgain(message)}>
           {words.tryAgain}
         </button>
         <button type="button" onClick={() => void roost.remove(message)}>
@@ -235,8 +237,9 @@ function Fault({ message, name, onTask }: { message: MessageEntry; name: string;
 function Deletion({ message, isAsked, onClose }: { message: MessageEntry; isAsked: boolean; onClose: () => void }): ReactNode {
   const roost = useRoost()
   const isAdmin = useMembers(message.chat)?.some(({ user, role }) => user === roost.account?.user && role > GroupRole.MEMBER)
+  const hasLeft = useChat(message.chat)?.hasLeft
   if (!isAsked) return null
   const here = { text: words.deleteHere, isBad: true, onPress: () => void roost.remove(message) }
   const all = { text: words.deleteForAll, isBad: true, onPress: () => void roost.send(message.chat, { is: 'deletion', of: message }) }
-  return <Question title={words.deleteQuestion} answers={(message.isMine || isAdmin) && message.place ? [all, here] : [here]} onClose={onClose} />
+  return <Question title={words.deleteQuestion} answers={(message.isMine || isAdmin) && message.place && !roost.isRemoved && !hasLeft ? [all, here] : [here]} onClose={onClose} />
 }

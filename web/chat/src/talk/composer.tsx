@@ -1,10 +1,12 @@
 /** The field to write in. A draft is kept in the store, so that it is there after a reload. */
 
-import { type ClipboardEvent, type FormEvent, type KeyboardEvent, type ReactNode, useCallback, useEffect, useRef, useState } from 'react'
+import { type ClipboardEvent, type FormEvent, type KeyboardEvent, type ReactNode, useCallback, useEffect, useLayoutEffect, useRef, useState } from 'react'
 import { flushSync } from 'react-dom'
-import { type ChatEntry, type Roost, textOf } from 'roost-client'
+import { type ChatEntry, isStoreFull, type Roost, textOf } from 'roost-client'
+import { previewText } from '../excerpt'
 import { useName } from '../parts/face'
 import { Tool } from '../parts/icon'
+import { reasonOf } from '../parts/refusal'
 import { Failure } from '../parts/room'
 import { useRoost } from '../roost'
 import { words } from '../words'
@@ -52,6 +54,7 @@ export function Composer(props: {
     if (task || (isMouse && (!IS_ELEMENT || navigator.userActivation.isActive))) field.current?.focus()
   }, [task, isMouse])
   useEffect(() => field.current?.setSelectionRange(text.length, text.length), [])
+  useLayoutEffect(() => void (field.current && fitHeight(field.current)), [text])
 
   const unsent = (text: string): string => storing.current.reduce((rest, written) => without(rest, written.text), text)
   const change = (text: string): void => {
@@ -83,7 +86,7 @@ export function Composer(props: {
     storeAll()
       .catch((error: unknown) => {
         console.error(error)
-        setError(hasFiles ? words.noRoomForFile : words.storageFull)
+        setError(hasFiles && isStoreFull(error) ? words.noRoomForFile : reasonOf(error))
       })
       .finally(() => (storing.current = []))
   }
@@ -120,7 +123,7 @@ export function Composer(props: {
         <div className="wide">
           {task && <About task={task} onCancel={onDone} />}
           {hasFiles && <Shelf {...attached} />}
-          <Failure text={error} />
+          <Failure text={error || (attached.hasSkipped ? words.emptyFile : '')} />
           <textarea
             ref={field}
             rows={1}
@@ -219,10 +222,17 @@ function About({ task, onCancel }: { task: Task; onCancel: () => void }): ReactN
       <span className="quote">
         <b dir="auto">{title}</b>
         <span className="one" dir="auto">
-          {textOf(task.message.content) || words.photo}
+          {previewText(task.message.content)}
         </span>
       </span>
       <Tool icon="close" label={words.cancel} onPress={onCancel} />
     </div>
   )
+}
+
+/** Lets the field grow with its text in browsers without `field-sizing`. */
+function fitHeight(field: HTMLTextAreaElement): void {
+  if (CSS.supports('field-sizing', 'content')) return
+  field.style.blockSize = '0'
+  field.style.blockSize = `${field.scrollHeight}px`
 }

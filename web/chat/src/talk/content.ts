@@ -20,10 +20,18 @@ export function useContent({ chat, order, content }: MessageEntry): string | und
     })
     return () => {
       isOver = true
+      setAddress(undefined)
       URL.revokeObjectURL(made)
     }
   }, [roost, chat, order, isHere])
   return isHere ? address : undefined
+}
+
+/** The browser reads the content after the click, so its address stays valid for a minute. */
+export function saveBlob(content: Blob, name: string): void {
+  const address = URL.createObjectURL(content.slice(0, content.size, 'application/octet-stream'))
+  save(address, name)
+  setTimeout(() => URL.revokeObjectURL(address), 60_000)
 }
 
 /** Gives a file to the person, in the place where the browser stores files. */

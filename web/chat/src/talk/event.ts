@@ -24,7 +24,7 @@ async function eventText(roost: Roost, { content }: MessageEntry): Promise<strin
   if (content.is !== 'change') return ''
   const me = roost.account?.user
   const name = async (id: string): Promise<string> => (id === me ? words.you : nameOf(id, (await roost.chat(id)).person))
-  const { by, added, removed, name: title } = content.change
+  const { by, added, removed, name: title, onlyAdminsPost } = content.change
   const author = await name(by)
   // This user stands first.
   const list = async (ids: string[]): Promise<string> =>
@@ -34,5 +34,6 @@ async function eventText(roost: Roost, { content }: MessageEntry): Promise<strin
   if (removed.length > 0) return words.removed(author, await list(removed))
   if (others.length > 0) return words.added(author, await list(others))
   if (added.length > 0) return words.joined(author)
+  if (onlyAdminsPost !== undefined) return onlyAdminsPost ? words.restrictedPosts(author) : words.allowedPosts(author)
   return title ? words.named(author, title) : words.changedGroup(author)
 }

@@ -1,16 +1,16 @@
 /** Pictures and other files in a bubble: on their way, here, or gone. */
 
-import { lazy, type ReactNode, Suspense, useEffect, useState } from 'react'
+import { type ReactNode, useEffect, useState } from 'react'
 import { type FileInfo, isPicture, type MessageEntry } from 'roost-client'
+import { excerpt } from '../excerpt'
 import { useAddress } from '../parts/address'
 import { Icon } from '../parts/icon'
+import { go, pictureAddress } from '../place'
 import { useRoost } from '../roost'
 import { doneOf, sizeOf, words } from '../words'
 import { boxOf } from './box'
-import { save, useContent } from './content'
-import { linked } from './links'
-
-const Viewer = lazy(() => import('./viewer'))
+import { saveBlob, useContent } from './content'
+import { MessageText } from './links'
 
 /** How much of a file has been moved, from 0 to 1, while it moves. */
 function useProgress({ chat, order }: MessageEntry): number | undefined {
@@ -48,7 +48,6 @@ function PictureBody({ message, file, text, isLate, children }: BodyProps): Reac
   const picture = useContent(message)
   const preview = useAddress(file.preview)
   const done = useProgress(message)
-  const [isOpen, setOpen] = useState(false)
   const [isAsked, setAsked] = useState(false)
   const leaves = isLeaving(message, file)
   const comes = !file.isHere && !file.isGone && (done !== undefined || isAsked)
@@ -56,13 +55,13 @@ function PictureBody({ message, file, text, isLate, children }: BodyProps): Reac
     setAsked(true)
     void roost.load(message)
   }
-  const label = text ? `${words.openPicture}: ${text}` : words.openPicture
+  const label = text ? `${words.openPicture}: ${excerpt(text)}` : words.openPicture
   const shown = picture ?? preview
   return (
     <>
       <div className={leaves && isLate ? 'shot rises' : 'shot'} style={boxOf(file)}>
-        {shown && <img src={shown} alt={text || words.photo} className={picture ? '' : 'vague'} decoding="async" draggable={false} />}
-        {picture && <button type="button" className="open" aria-label={label} onClick={() => setOpen(true)} />}
+        {shown && <img src={shown} alt={excerpt(text) || words.photo} className={picture ? '' : 'vague'} decoding="async" draggable={false} />}
+        {picture && <button type="button" className="open" aria-label={label} onClick={() => go(pictureAddress(message.chat, message.order))} />}
         {leaves && isLate && <Ring done={done ?? 0} label={words.cancelFile(words.photo)} onPress={() => void roost.remove(message)} />}
         {comes && <Ring done={done ?? 0} />}
         {!file.isHere && !file.isGone && !comes && (
@@ -80,14 +79,9 @@ function PictureBody({ message, file, text, isLate, children }: BodyProps): Reac
       </div>
       {text && (
         <p dir="auto">
-          {linked(text)}
+          <MessageText text={text} />
           {children}
         </p>
-      )}
-      {isOpen && (
-        <Suspense>
-          <Viewer message={message} onClose={() => setOpen(false)} />
-        </Suspense>
       )}
     </>
   )
@@ -95,24 +89,22 @@ function PictureBody({ message, file, text, isLate, children }: BodyProps): Reac
 
 function OtherBody({ message, file, text, children }: BodyProps): ReactNode {
   const roost = useRoost()
-  const content = useContent(message)
   const done = useProgress(message)
   const [isAsked, setAsked] = useState(false)
   const leaves = isLeaving(message, file)
-  const isHere = content !== undefined
+  const isHere = file.isHere ?? false
   const comes = isAsked && !isHere && !file.isGone
   // A file that the person has asked for is saved when it is here.
   useEffect(() => {
-    if (!isAsked || !content) return
+    if (!isAsked || !isHere) return
     setAsked(false)
-    save(content, file.name)
-  }, [isAsked, content, file.name])
+    void roost.file(message).then((content) => content && saveBlob(content, file.name))
+  }, [isAsked, isHere])
   const press = (): void => {
-    if (content) return save(content, file.name)
     setAsked(true)
-    void roost.load(message)
+    if (!isHere) void roost.load(message)
   }
-  const moved = done !== undefined && (leaves || comes) ? doneOf(done * file.bytes, file.bytes) : sizeOf(file.bytes)
+  const moved = done !== undefined && (leaves || comes) ? doneOf(done * file.bytes, file.bytes) : [extensionOf(file.name), sizeOf(file.bytes)].filter(Boolean).join(' · ')
   return (
     <>
       <div className="file">
@@ -143,7 +135,7 @@ function OtherBody({ message, file, text, children }: BodyProps): ReactNode {
       </div>
       {text && (
         <p dir="auto">
-          {linked(text)}
+          <MessageText text={text} />
           {children}
         </p>
       )}
@@ -160,6 +152,9 @@ function Ring({ done, label, onPress }: { done: number; label?: string; onPress?
     </button>
   )
 }
+
+/** A long name is cut off on the screen, so its extension is shown separately. */
+const extensionOf = (name: string): string | undefined => /\.([^.]+)$/.exec(name)?.[1]?.slice(0, 20).toUpperCase()
 
 /** What stands on the tile of a file, such as PDF. */
 export function kindOf(name: string): ReactNode {

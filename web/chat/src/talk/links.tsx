@@ -1,16 +1,52 @@
-import type { ReactNode } from 'react'
+import { type ReactNode, useState } from 'react'
+import { excerpt } from '../excerpt'
+import { words } from '../words'
 
-const LINK = /(https?:\/\/[^\s<>"]+[^\s<>".,;:!?)'])/
+/** Length of a message that is shown at first, in UTF-16 code units. Each "Read more" shows four times as much. */
+const FIRST_LENGTH = 1_500
 
-/** The text with its links. */
-export function linked(text: string): ReactNode {
-  return text.split(LINK).map((part, at) =>
-    at % 2 === 0 ? (
-      part
-    ) : (
-      <a key={at} href={part} target="_blank" rel="noreferrer noopener">
-        {part.replace(/^https?:\/\//, '')}
-      </a>
-    ),
+/** A link has no invisible characters, which could reorder or hide a part of it. */
+const LINK = /(https?:\/\/[^\s<>"\p{C}]+)/u
+
+/** The text of a message, with its links. */
+export function MessageText({ text }: { text: string }): ReactNode {
+  const [length, setLength] = useState(FIRST_LENGTH)
+  if (text.length <= length) return linked(text)
+  // A link that is cut off would lead elsewhere.
+  const start = excerpt(text, length).replace(/https?:\/\/\S*$/, '…')
+  return (
+    <>
+      {linked(start)}{' '}
+      <button type="button" className="as-link" onClick={() => setLength(4 * length)}>
+        {words.readMore}
+      </button>
+    </>
   )
+}
+
+function linked(text: string): ReactNode {
+  return text.split(LINK).flatMap((part, at) => {
+    if (at % 2 === 0) return [part]
+    const link = withoutPunctuation(part)
+    const anchor = (
+      <a key={at} href={link} dir="ltr" target="_blank" rel="noreferrer noopener">
+        {labelOf(link)}
+      </a>
+    )
+    return [anchor, part.slice(link.length)]
+  })
+}
+
+/** Shows the host that the browser will contact: in Punycode, and without a user name that could pose as one. */
+function labelOf(link: string): string {
+  const [, authority = '', rest = ''] = /^https?:\/\/([^/\\?#]*)(.*)$/su.exec(link) ?? []
+  return (URL.canParse(link) && authority ? new URL(link).host : authority) + rest
+}
+
+/** Removes the punctuation of the sentence from the end. A parenthesis stays if the link has opened it. */
+function withoutPunctuation(link: string): string {
+  let unmatched = link.split(')').length - link.split('(').length
+  let end = link.length
+  while (".,;:!?'".includes(link.charAt(end - 1)) || (link[end - 1] === ')' && unmatched-- > 0)) end -= 1
+  return link.slice(0, end)
 }

@@ -5,7 +5,7 @@ import { isGroup, type MessageEntry } from 'roost-client'
 import { arrows } from '../parts/arrows'
 import { Icon } from '../parts/icon'
 import { forwardAddress, go, readersAddress } from '../place'
-import { useRoost } from '../roost'
+import { useChat, useRoost } from '../roost'
 import { words } from '../words'
 import type { Task } from './task'
 
@@ -20,9 +20,12 @@ export function Menu(props: { message: MessageEntry; onTask: (task: Task) => voi
   useLayoutEffect(() => {
     if (dialog.current) show(dialog.current)
   }, [])
-  const { chat, order, content, isMine, place, reactions } = message
+  const { chat, order, content, isMine, reactions } = message
+  // Only a device that can send refers to a message.
+  const hasLeft = useChat(chat)?.hasLeft
+  const place = roost.isRemoved || hasLeft ? undefined : message.place
   const text = 'text' in content ? content.text : ''
-  const canForward = content.is === 'text' || (content.is === 'file' && content.file.isHere)
+  const canForward = !roost.isRemoved && (content.is === 'text' || (content.is === 'file' && content.file.isHere))
   const mood = reactions?.[roost.account?.user ?? '']
   const closing = (act: () => void) => (): void => {
     dialog.current?.close()

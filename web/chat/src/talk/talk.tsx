@@ -1,40 +1,53 @@
 /** One chat: its messages, and the field to write in. */
 
 import { type DragEvent, type ReactNode, use, useEffect, useState } from 'react'
-import { type ChatEntry, isAppUser, isGroup, ROOST_CHAT } from 'roost-client'
+import { type ChatEntry, GroupRole, isGroup, isService, type Roost, ROOST_CHAT } from 'roost-client'
 import { Notes } from '../chats/notes'
-import { nameOf, shortNameOf, spaced } from '../names'
+import { isTrusted, nameOf, shortNameOf, spaced } from '../names'
 import { closeNotifications } from '../notices'
 import { Face } from '../parts/face'
 import { Back, Icon, Tool } from '../parts/icon'
 import { Failure, useWork } from '../parts/room'
 import { aboutAddress, go, goBack } from '../place'
 import { useSeen } from '../presence'
-import { OnScreen, useChat, useMembers, useRoost } from '../roost'
+import { isAbout, OnScreen, setBlocked, useChat, useConnection, useMembers, useRoost, useStored } from '../roost'
 import { words } from '../words'
 import { type AttachedFiles, useAttached } from './attached'
 import { Composer } from './composer'
 import type { Task } from './task'
 import { Thread } from './thread'
 
+/** Interval at which the name and picture of the open chat are read again. */
+const REFRESH_EVERY_MS = 50_000
+/** Group changes that may lie among the unread messages. They do not count as unread. */
+const EVENTS_MAX = 200
+
 export function Talk({ chat, at, typing }: { chat: string; at?: number; typing?: string }): ReactNode {
   const entry = useChat(chat)
-  const [task, setTask] = useState<Task>()
+  const [task, setTask] = useTask(chat)
   const [since, setSince] = useState<{ count: number; order: number }>()
   const roost = useRoost()
   // The unread line stays until the chat is closed.
   useEffect(() => {
     if (!entry || since) return
-    void roost.messages(chat, Math.max(1, entry.unread)).then(([first]) => {
+    void roost.messages(chat, entry.unread > 0 ? entry.unread + EVENTS_MAX : 1).then((messages) => {
+      const first = messages.filter(({ content }) => content.is !== 'change').at(-entry.unread)
       setSince({ count: entry.unread, order: first?.order ?? 0 })
     })
   }, [entry, since, roost, chat])
-  useEffect(() => roost.refresh(chat), [roost, chat])
+  useEffect(() => {
+    roost.refresh(chat)
+    const timer = setInterval(() => document.hidden || roost.refresh(chat), REFRESH_EVERY_MS)
+    return () => clearInterval(timer)
+  }, [roost, chat])
   useReading(entry)
   const name = nameOf(chat, entry?.person)
   const short = shortNameOf(chat, entry?.person)
-  const attached = useAttached()
-  const canWrite = entry !== undefined && !entry.hasLeft && !entry.isAsking && chat !== ROOST_CHAT
+  const attached = useAttached(chat)
+  const isEnded = useConnection().is === 'ended'
+  const role = useMembers(entry?.onlyAdminsPost ? chat : '')?.find(({ user }) => user === roost.account?.user)?.role
+  const isReadOnly = role === GroupRole.MEMBER
+  const canWrite = entry !== undefined && !isReadOnly && !isEnded && !entry.hasLeft && !entry.isAsking && !entry.person?.isBlocked && chat !== ROOST_CHAT
   const drop = useDrop(attached, canWrite)
   return (
     <section className="talk" aria-label={name} {...drop.events}>
@@ -61,8 +74,14 @@ export function Talk({ chat, at, typing }: { chat: string; at?: number; typing?:
       )}
       {entry?.hasLeft ? (
         <p className="hint">{words.leftGroup}</p>
+      ) : isEnded ? (
+        <p className="hint">{words.signInToWrite}</p>
+      ) : entry?.person?.isBlocked ? (
+        <Blocked chat={chat} name={short} />
       ) : entry?.isAsking ? (
-        <Stranger chat={chat} />
+        <Stranger chat={chat} addedBy={entry.addedBy} />
+      ) : isReadOnly ? (
+        <p className="hint">{words.onlyAdminsPost}</p>
       ) : (
         // An edit has a field of its own, so that the draft stays.
         canWrite && <Composer key={task?.is === 'edit' ? task.message.order : 0} chat={entry} name={short} attached={attached} task={task} onDone={() => setTask(undefined)} />
@@ -75,6 +94,17 @@ export function Talk({ chat, at, typing }: { chat: string; at?: number; typing?:
       )}
     </section>
   )
+}
+
+/** Returns the reply or edit that is being written. It ends when its message is deleted. */
+function useTask(chat: string): [Task | undefined, (task: Task | undefined) => void] {
+  const [task, setTask] = useState<Task>()
+  const order = task?.message.order ?? 0
+  const isDeleted = async (roost: Roost): Promise<boolean> => {
+    const [message] = await roost.messagesFrom(chat, order, 1)
+    return message?.order !== order || message.content.is === 'deleted'
+  }
+  return [useStored(`${chat} ${order}`, isDeleted, isAbout(chat)) ? undefined : task, setTask]
 }
 
 /** Takes files that people drag into the chat. */
@@ -120,11 +150,12 @@ function useReading(entry: ChatEntry | undefined): void {
 function Below({ chat: { id, person }, isTyping }: { chat: ChatEntry; isTyping: boolean }): ReactNode {
   const me = useRoost().account?.user
   const members = useMembers(id) ?? []
-  const seen = useSeen(id, person?.sees ?? false)
+  const seen = useSeen(id, Boolean(person?.sees && !person.isBlocked))
+  if (person?.isBlocked) return words.blocked
   if (isTyping) return words.isTyping
   if (id === ROOST_CHAT) return words.aboutAccount
-  if (isAppUser(id)) return seen
-  if (!isGroup(id)) return seen || (person?.name ? <bdi>{spaced(id)}</bdi> : words.notInContacts)
+  if (isService(id)) return words.service
+  if (!isGroup(id)) return isTrusted(id, person) ? seen || (person?.name && <bdi>{spaced(id)}</bdi>) : words.notInContacts
   if (members.length > NAMES_MAX) return words.countPeople(members.length)
   const others = members.filter(({ user }) => user !== me).map(({ user }) => <Member key={user} id={user} />)
   return members.length > 0 && [...others, words.andYou]
@@ -141,26 +172,49 @@ function Member({ id }: { id: string }): ReactNode {
   )
 }
 
-function Stranger({ chat }: { chat: string }): ReactNode {
+/** A message request: a stranger has written, or has added this user to a group. */
+function Stranger({ chat, addedBy }: { chat: string; addedBy?: string }): ReactNode {
   const roost = useRoost()
   const work = useWork()
-  const block = async (): Promise<void> => {
-    await roost.accounts.setBlocked({ user: chat, blocked: true })
-    await roost.change(chat, { isArchived: true, isAsking: false })
+  // The chat stays a request, so that no read receipt is sent.
+  const decline = async (): Promise<void> => {
+    if (isGroup(chat)) await roost.accounts.changeGroup({ group: chat, remove: [roost.account?.user ?? ''] })
+    else await roost.setBlocked(chat, true)
+    await roost.markRead(chat)
+    await roost.change(chat, { isArchived: true })
     goBack('#')
   }
   return (
     <div className="ask">
-      <p>{words.stranger}</p>
+      <p>{isGroup(chat) ? words.strangersGroup : words.stranger}</p>
       <Failure text={work.error} />
       <div>
-        <button type="button" className="button bad" onClick={() => work.run(block)}>
-          {words.block}
+        <button type="button" className="button bad" onClick={() => work.run(decline)}>
+          {isGroup(chat) ? words.leave : words.block}
         </button>
+        {addedBy && (
+          <button type="button" className="button bad" onClick={() => work.run(() => roost.setBlocked(addedBy, true).then(decline))}>
+            {words.blockAndLeave}
+          </button>
+        )}
         <button type="button" className="button go" onClick={() => void roost.change(chat, { isAsking: false })}>
           {words.accept}
         </button>
       </div>
+    </div>
+  )
+}
+
+function Blocked({ chat, name }: { chat: string; name: string }): ReactNode {
+  const roost = useRoost()
+  const work = useWork()
+  return (
+    <div className="ask">
+      <p>{words.youBlocked(name)}</p>
+      <Failure text={work.error} />
+      <button type="button" className="button" onClick={() => work.run(() => setBlocked(roost, chat, false))}>
+        {words.unblock}
+      </button>
     </div>
   )
 }

@@ -3,7 +3,8 @@
  */
 
 import { type ReactNode, useEffect, useRef, useState } from 'react'
-import { type ChatEntry, isGroup, type MessageEntry, ROOST_CHAT, textOf } from 'roost-client'
+import { type ChatEntry, isGroup, type MessageEntry, ROOST_CHAT } from 'roost-client'
+import { previewText } from '../excerpt'
 import { arrows } from '../parts/arrows'
 import { Face, useName } from '../parts/face'
 import { Tool, Wren } from '../parts/icon'
@@ -181,7 +182,7 @@ function Announcer({ message }: { message?: MessageEntry }): ReactNode {
   )
 }
 
-const Announcement = ({ message }: { message: MessageEntry }): ReactNode => `${useName(message.author)}: ${textOf(message.content) || words.photo}`
+const Announcement = ({ message }: { message: MessageEntry }): ReactNode => `${useName(message.author)}: ${previewText(message.content)}`
 
 function daysOf(messages: MessageEntry[], since: { count: number; order: number }): Day[] {
   const days: Day[] = []

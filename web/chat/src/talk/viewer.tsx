@@ -2,27 +2,38 @@
 
 import { type KeyboardEvent, type ReactNode, useEffect, useRef, useState } from 'react'
 import { isPicture, type MessageEntry, type Roost } from 'roost-client'
+import { excerpt } from '../excerpt'
 import { useAddress } from '../parts/address'
 import { useName } from '../parts/face'
 import { Tool } from '../parts/icon'
-import { forwardAddress, go } from '../place'
-import { useRoost, useStored } from '../roost'
+import { chatAddress, forwardAddress, goBack, goInstead } from '../place'
+import { isAbout, useMessage, useRoost, useStored } from '../roost'
 import { dayName, timeOf, words } from '../words'
 import { save, useContent } from './content'
 
 /** How many messages of the chat are searched for pictures. */
 const SEARCHED_MAX = 2_000
+/** A picture that is so much higher than wide is scrolled instead of shrunk. */
+const LONG_RATIO = 2.6
 
 const previewOf = ({ content }: MessageEntry): Uint8Array | undefined => (content.is === 'file' ? content.file.preview : undefined)
 
-export default function Viewer({ message, onClose }: { message: MessageEntry; onClose: () => void }): ReactNode {
+const isShown = ({ content }: MessageEntry): boolean => content.is === 'file' && Boolean(content.file.isHere) && isPicture(content.file)
+
+/** The viewer has an address, so that the back button closes it. */
+export default function Viewer({ chat, order }: { chat: string; order: number }): ReactNode {
+  const message = useMessage(chat, order)
+  return message && isShown(message) && <Gallery message={message} onClose={() => goBack(chatAddress(chat))} />
+}
+
+function Gallery({ message, onClose }: { message: MessageEntry; onClose: () => void }): ReactNode {
   const dialog = useRef<HTMLDialogElement>(null)
   const [order, setOrder] = useState(message.order)
   const search = async (roost: Roost): Promise<MessageEntry[]> => {
     const all = await roost.messages(message.chat, SEARCHED_MAX)
-    return all.filter(({ content }) => content.is === 'file' && content.file.isHere && isPicture(content.file))
+    return all.filter(isShown)
   }
-  const found = useStored(message.chat, search, () => false)
+  const found = useStored(message.chat, search, isAbout(message.chat))
   const pictures = found?.some(({ order }) => order === message.order) ? found : [message]
   const at = Math.max(0, pictures.findIndex((picture) => picture.order === order))
   const shown = pictures[at] ?? message
@@ -38,7 +49,7 @@ export default function Viewer({ message, onClose }: { message: MessageEntry; on
   }
   return (
     <dialog ref={dialog} className="viewer" aria-label={words.photo} onClose={onClose} onKeyDown={onKey}>
-      <Shown key={shown.order} message={shown} onClose={() => dialog.current?.close()} />
+      <Shown message={shown} onClose={() => dialog.current?.close()} />
       {pictures.length > 1 && (
         <div className="strip">
           {pictures.map((picture, index) => (
@@ -62,11 +73,12 @@ function Shown({ message, onClose }: { message: MessageEntry; onClose: () => voi
   const address = useContent(message)
   const preview = useAddress(previewOf(message))
   const { content, author, atMs, chat, order } = message
-  const forward = (): void => {
-    onClose()
-    go(forwardAddress(chat, order))
-  }
+  const forward = (): void => goInstead(forwardAddress(chat, order))
+  // The elements stay from one picture to the next, and with them the keyboard focus.
+  const figure = useRef<HTMLElement>(null)
+  useEffect(() => void figure.current?.scrollTo(0, 0), [order, address])
   if (content.is !== 'file') return null
+  const { width = 0, height = 0 } = content.file
   return (
     <>
       <header>
@@ -80,9 +92,9 @@ function Shown({ message, onClose }: { message: MessageEntry; onClose: () => voi
         <Tool icon="share" flips label={words.forward} isDisabled={!address} onPress={forward} />
         <Tool icon="down" label={words.save} isDisabled={!address} onPress={() => address && save(address, content.file.name)} />
       </header>
-      <figure>
-        <img src={address ?? preview} alt={content.text || words.photo} />
-        {content.text && <figcaption dir="auto">{content.text}</figcaption>}
+      <figure ref={figure} className={height > LONG_RATIO * width ? 'long' : undefined} tabIndex={0}>
+        <img src={address ?? preview} alt={excerpt(content.text) || words.photo} />
+        {content.text && <figcaption dir="auto">{excerpt(content.text)}</figcaption>}
       </figure>
     </>
   )

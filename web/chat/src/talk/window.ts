@@ -35,6 +35,7 @@ export function useWindow(chat: string, scroll: RefObject<HTMLElement | null>, a
   const [isAtEnd, setAtEnd] = useState(true)
   const messages = useMessages(chat, part.limit, part.before)
   const wanted = useRef(at)
+  const wantsEnd = useRef(false)
   const isMoving = useRef(false)
   const hasOlder = messages !== undefined && messages.length >= part.limit
   const keep = useAnchor(scroll, part.before === Infinity)
@@ -45,11 +46,12 @@ export function useWindow(chat: string, scroll: RefObject<HTMLElement | null>, a
     setPart(dropped ? { ...part, before: dropped.order } : { ...part, limit: part.limit + PAGE })
   }
   const newer = async (): Promise<void> => {
-    if (part.before === Infinity || isMoving.current) return
+    if (part.before === Infinity || !messages || isMoving.current) return
     isMoving.current = true
-    const next = await roost.messagesFrom(chat, part.before, PAGE)
+    // The new part must overlap with what is on the page, or no message is left to hold the position.
+    const next = await roost.messagesFrom(chat, Math.min(part.before, (messages.at(-1)?.order ?? Infinity) + 1), PAGE)
     const last = next.at(-1)
-    setPart({ ...part, before: last && next.length === PAGE ? last.order + 1 : Infinity })
+    setPart({ limit: Math.min(messages.length + PAGE, SHOWN_MAX), before: last && next.length === PAGE ? last.order + 1 : Infinity })
     isMoving.current = false
   }
   const look = (): void => {
@@ -67,6 +69,7 @@ export function useWindow(chat: string, scroll: RefObject<HTMLElement | null>, a
   useEffect(() => {
     if (at === undefined) return
     wanted.current = at
+    wantsEnd.current = false
     void roost.messagesFrom(chat, at, PAGE / 2).then((next) => {
       const last = next.at(-1)
       setPart({ limit: PAGE, before: last && next.length === PAGE / 2 ? last.order + 1 : Infinity })
@@ -78,13 +81,16 @@ export function useWindow(chat: string, scroll: RefObject<HTMLElement | null>, a
     wanted.current = undefined
     // `scrollIntoView` would also scroll the page around the element.
     const middleOf = (box: DOMRect): number => box.top + box.height / 2
-    scroll.current?.scrollBy(0, middleOf(found.getBoundingClientRect()) - middleOf(scroll.current.getBoundingClientRect()))
+    if (wantsEnd.current) scroll.current?.scrollTo(0, 0)
+    else scroll.current?.scrollBy(0, middleOf(found.getBoundingClientRect()) - middleOf(scroll.current.getBoundingClientRect()))
+    wantsEnd.current = false
     keep()
   })
 
   const goToEnd = useCallback(() => {
     void roost.messages(chat, 1).then(([newest]) => {
       wanted.current = newest?.order
+      wantsEnd.current = true
       setPart({ limit: PAGE, before: Infinity })
     })
   }, [roost, chat])

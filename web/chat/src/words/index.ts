@@ -15,12 +15,24 @@ export function nameLanguage(): void {
   document.documentElement.dir = new URLSearchParams(location.search).get('dir') ?? words.direction
 }
 
-const time = new Intl.DateTimeFormat(undefined, { hour: '2-digit', minute: '2-digit', hourCycle: 'h23' })
-const weekday = new Intl.DateTimeFormat(language, { weekday: 'short' })
-const longWeekday = new Intl.DateTimeFormat(language, { weekday: 'long' })
-const date = new Intl.DateTimeFormat(language, { day: 'numeric', month: 'short' })
-const longDate = new Intl.DateTimeFormat(language, { day: 'numeric', month: 'long' })
-const year = new Intl.DateTimeFormat(language, { day: 'numeric', month: 'long', year: 'numeric' })
+/** A formatter keeps the time zone in which it was made, so it is made again when the offset changes. */
+function formatter(locale: string | undefined, options: Intl.DateTimeFormatOptions): { format: (ms: number) => string } {
+  let made: { offset: number; formatter: Intl.DateTimeFormat } | undefined
+  return {
+    format(ms) {
+      const offset = new Date().getTimezoneOffset()
+      if (made?.offset !== offset) made = { offset, formatter: new Intl.DateTimeFormat(locale, options) }
+      return made.formatter.format(ms)
+    },
+  }
+}
+
+const time = formatter(undefined, { timeStyle: 'short' })
+const weekday = formatter(language, { weekday: 'short' })
+const longWeekday = formatter(language, { weekday: 'long' })
+const date = formatter(language, { day: 'numeric', month: 'short' })
+const longDate = formatter(language, { day: 'numeric', month: 'long' })
+const year = formatter(language, { day: 'numeric', month: 'long', year: 'numeric' })
 
 /** A day is a date where the reader is. */
 export const dayOf = (ms: number): number => new Date(ms).setHours(0, 0, 0, 0)

@@ -8,13 +8,14 @@
 import { create, type DescMessage, fromBinary, type MessageShape, toBinary } from '@bufbuild/protobuf'
 import { getTextEncoding } from '@bufbuild/protobuf/wire'
 import { type Envelope, type File, FileSchema, Kind, ReferenceSchema, StanzaSchema } from '../gen/roost/v1/messaging_pb.js'
+import { IMAGE_TYPES, safeThumbnail } from './images.js'
 import { type Outgoing, toWire } from './session.js'
 import type { Content, FileInfo, Queued } from './store.js'
 
-/** What every browser can show. */
-const PICTURES = ['image/jpeg', 'image/png', 'image/gif', 'image/webp', 'image/avif']
 /** The longest side that a JPEG or GIF picture can have. A longer one counts as unknown. */
 const SIDE_MAX = 65_535
+/** Maximum length of a received file name, in UTF-16 code units. A longer one loses its middle. */
+const NAME_LENGTH_MAX = 255
 
 /** What the session sends for a stored message. */
 export function outgoing({ before: _, about, ...queued }: Queued): Outgoing {
@@ -60,7 +61,7 @@ export function textOf(content: Content): string {
   return content.text || (isPicture(content.file) ? '' : content.file.name)
 }
 
-export const isPicture = ({ type }: { type: string }): boolean => PICTURES.includes(type)
+export const isPicture = ({ type }: { type: string }): boolean => IMAGE_TYPES.includes(type)
 
 /** Returns nothing for malformed bytes. An exception would abort the transaction, and the device would never get past the entry. */
 export function decoded<Schema extends DescMessage>(schema: Schema, bytes: Uint8Array): MessageShape<Schema> | undefined {
@@ -72,13 +73,23 @@ export function decoded<Schema extends DescMessage>(schema: Schema, bytes: Uint8
 }
 
 /** Decoded bytes are a view of their whole frame, and a store would keep all of the frame. Empty bytes are none. */
-export const copied = (bytes: Uint8Array): Uint8Array | undefined => (bytes.length > 0 ? new Uint8Array(bytes) : undefined)
+const copied = (bytes: Uint8Array): Uint8Array | undefined => (bytes.length > 0 ? new Uint8Array(bytes) : undefined)
 
 function infoOf({ id, name, type, size, digest, preview, width, height }: File, owner: string): FileInfo {
   const bytes = Math.min(Number(size), Number.MAX_SAFE_INTEGER)
-  const file = { owner, id, name, type, bytes, digest: copied(digest), preview: copied(preview), ...sidesOf(width, height) }
+  const file = { owner, id, name: safeFileName(name), type, bytes, digest: copied(digest), preview: safeThumbnail(preview), ...sidesOf(width, height) }
   // In a URL, these ids would name another path.
   return ['', '.', '..'].includes(id) ? { ...file, isGone: true } : file
+}
+
+const INVISIBLE = /[\s\u2800\p{Default_Ignorable_Code_Point}]+/gu
+/** Emoji and some scripts need a variation selector and a joiner. */
+const collapsed = (run: string): string => (/^\ufe0f?[\u200c\u200d]?$/.test(run) ? run : ' ')
+
+/** Removes the characters and the padding with which a name could hide its extension. */
+function safeFileName(name: string): string {
+  const short = name.length > NAME_LENGTH_MAX ? `${name.slice(0, NAME_LENGTH_MAX - 41)}…${name.slice(-40)}` : name
+  return short.replace(/[\p{Cc}\p{Bidi_Control}/\\]/gu, '_').replace(INVISIBLE, collapsed).replace(/(?<![ .])[ .]+$/, '')
 }
 
 function sidesOf(width = 0, height = 0): Pick<FileInfo, 'width' | 'height'> {

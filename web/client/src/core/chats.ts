@@ -1,7 +1,6 @@
 /** The messages of a chat, as rows: their order, their places, and what later messages do to them. */
 
 import { Relation } from '../gen/roost/v1/messaging_pb.js'
-import { isPicture, textOf } from './body.js'
 import { drop } from './files.js'
 import type { Cursor } from './session.js'
 import { type About, type Chat, isGroup, type Message, type Reader, type Revision, value, type Writer } from './store.js'
@@ -9,6 +8,8 @@ import { type About, type Chat, isGroup, type Message, type Reader, type Revisio
 const PAGE_MESSAGES = 100
 /** The longest emoji has 15 code units. A longer reaction is ignored. */
 const EMOJI_LENGTH_MAX = 32
+/** Pictographs, keycaps, flags and their modifiers (Unicode TS #51). A reaction shows no author, so it must not be a text. */
+const EMOJI = /^(?:[\d#*]\ufe0f?\u20e3|[\p{Extended_Pictographic}\p{Regional_Indicator}\p{Emoji_Modifier}\u200d\ufe0f\u{e0020}-\u{e007f}])*$/u
 
 /** The chat with a person or group, as it is or new. */
 export async function chatOf(rows: Reader, id: string, nowMs: number): Promise<Chat> {
@@ -72,7 +73,7 @@ export async function apply(rows: Writer, chat: string, order: number, { relatio
   const message = await rows.get('messages', [chat, order])
   if (!message || message.content.is === 'deleted') return
   const { content, author } = message
-  if (relation === Relation.REACTION && text.length <= EMOJI_LENGTH_MAX) {
+  if (relation === Relation.REACTION && text.length <= EMOJI_LENGTH_MAX && EMOJI.test(text)) {
     const { [by]: _, ...others } = message.reactions ?? {}
     rows.put('messages', { ...message, reactions: text ? { ...others, [by]: text } : others })
   } else if (relation === Relation.EDIT && by === author) {
@@ -90,12 +91,6 @@ export async function referred(rows: Reader, chat: string, me: string, about: Ab
   const isMine = about.author === me
   const place = await rows.get('places', keyOf(chat, isMine, await exactPlace(rows, chat, isMine, about.place)))
   return place?.order === undefined ? undefined : rows.get('messages', [chat, place.order])
-}
-
-/** What a reply shows of the message before it. */
-export function quoted({ author, order, content }: Message): Message['reply'] {
-  const preview = content.is === 'file' && isPicture(content.file) ? { preview: content.file.preview } : {}
-  return { author, order, text: textOf(content), ...preview }
 }
 
 /** The key of a row of `places`. */

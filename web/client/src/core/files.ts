@@ -1,21 +1,25 @@
 /**
  * Files of messages, as rows.
  *
- * A file is stored with its message before it is uploaded, and the message is sent when the server has the whole file. So an
- * upload holds up no text, and goes on after the end of the page.
+ * A file is stored with its message before it is uploaded, and the message is sent when the server has the whole file. Later
+ * messages of its chat wait for it, so that both sides see the same order.
  */
 
 import { bodyOf, isPicture } from './body.js'
-import type { Bytes, Content, FileInfo, Message, Transfer, Writer } from './store.js'
+import { imageName, PIXELS_MAX, readImageHeader } from './images.js'
+import type { Chat, Content, FileInfo, Message, Transfer, Writer } from './store.js'
 
 /** Larger pictures are loaded when a person asks for them. */
 const LOADED_BYTES_MAX = 16 << 20
+/** The same for the unread files of a chat in sum. A message costs its sender far less than its download. */
+const UNREAD_BYTES_MAX = 64 << 20
 
-/** Loads the picture of a message that has come. */
-export function expect(rows: Writer, { chat, order, content }: Message): void {
-  if (content.is !== 'file') return
+/** Downloads the picture of a received message, unless it is in a message request or from a blocked person. */
+export async function expect(rows: Writer, { isAsking, unreadBytes = 0 }: Chat, { chat, order, content, author, isMine }: Message): Promise<void> {
+  if (content.is !== 'file' || isAsking || (!isMine && unreadBytes > UNREAD_BYTES_MAX)) return
   const { file } = content
-  if (isPicture(file) && !file.isHere && !file.isGone && file.bytes <= LOADED_BYTES_MAX) load(rows, chat, order, file)
+  const isWanted = isPicture(file) && !file.isHere && !file.isGone && file.bytes <= LOADED_BYTES_MAX
+  if (isWanted && !(await rows.get('people', author))?.isBlocked) load(rows, chat, order, file)
 }
 
 export function load(rows: Writer, chat: string, order: number, { owner, id }: FileInfo): void {
@@ -53,12 +57,16 @@ export async function uploaded(rows: Writer, transfer: Transfer, id: string, dig
 }
 
 /** This device has the file now, and tells the server. */
-export async function loaded(rows: Writer, transfer: Transfer, content: Bytes): Promise<void> {
+export async function loaded(rows: Writer, transfer: Transfer, bytes: Uint8Array): Promise<void> {
   const { chat, order } = transfer
   const message = await current(rows, transfer)
   if (message?.content.is !== 'file') return
-  rows.put('files', { chat, order, content })
-  rows.put('messages', { ...message, content: { ...message.content, file: { ...message.content.file, isHere: true } } })
+  const file = { ...message.content.file, isHere: true }
+  // What is not safe to decode is an ordinary file.
+  if (isPicture(file)) file.type = readImageHeader(bytes, PIXELS_MAX.image)?.type ?? 'application/octet-stream'
+  if (isPicture(file)) file.name = imageName(file.name, file.type)
+  rows.put('files', { chat, order, bytes })
+  rows.put('messages', { ...message, content: { ...message.content, file } })
   rows.put('transfers', { ...transfer, is: 'release' })
 }
 

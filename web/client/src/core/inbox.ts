@@ -17,7 +17,7 @@ import {
   type UndeliveredNotice,
 } from '../gen/roost/v1/messaging_pb.js'
 import { contentOf, decoded } from './body.js'
-import { chatOf, newest, nextOrder, putPlace, quoted, refer, referred } from './chats.js'
+import { chatOf, newest, nextOrder, putPlace, refer, referred } from './chats.js'
 import { expect, renewed } from './files.js'
 import { covers, type Cursor, fromWire } from './session.js'
 import {
@@ -27,10 +27,14 @@ import {
   type Chat,
   type Content,
   isGroup,
+  isService,
+  type GroupChange,
+  PRESENCE_HIDDEN,
   keep,
   KEYS,
   type Message,
   ROOST_CHAT,
+  updatePerson,
   value,
   type Writer,
 } from './store.js'
@@ -42,6 +46,8 @@ const NOTICED_MESSAGES_MAX = 2_000
 const LEAP_SEQS_MIN = 2n ** 31n
 /** Maximum number of such leaps that a device remembers. */
 const JUMPS_MAX = 16
+/** A new message renews its author's name and picture if they are older than this. */
+const AUTHOR_AGE_MAX_MS = 60_000
 
 export interface Intake {
   cursor: Cursor
@@ -58,15 +64,18 @@ export async function takeEntries(rows: Writer, account: Account, frame: Entries
   const incarnation = Number(frame.incarnation)
   const stored = await value(rows, 'cursor')
   const before = stored?.incarnation === incarnation ? stored : undefined
+  const former = await value(rows, 'formerCursor')
+  const storedSeq = former?.incarnation === incarnation ? former.seq : 0
   let last = before?.seq ?? 0
   for (const { seq, envelope } of frame.entries) {
     if (seq <= last) continue
     last = Number(seq)
+    if (last <= storedSeq) continue
     const chat = envelope && (await new Arrival(rows, account, envelope, { incarnation, seq: last }, nowMs, unmarked).store())
     if (chat) chats.push(chat)
   }
   for (const range of frame.skipped) last = Math.max(last, Number(range.last))
-  for (const gap of gapsOf(frame, before?.seq ?? 0)) {
+  for (const gap of gapsOf(frame, Math.max(before?.seq ?? 0, storedSeq))) {
     const isLeap = gap.last - gap.first >= LEAP_SEQS_MIN
     await markContactsStale(rows, isLeap)
     chats.push(await showGap(rows, isLeap, nowMs))
@@ -84,10 +93,10 @@ export async function moveCursor(rows: Writer, before: Cursor | undefined, curso
 }
 
 /** Stores what the server knows about this user and another person. */
-export async function keepContact(rows: Writer, { user, sees, asks, isSeen, isAsked }: Contact): Promise<string> {
+export async function keepContact(rows: Writer, { user, sees, asks, isSeen, isAsked, isListed, groups }: Contact): Promise<string> {
   const { isStale: _, ...person } = (await rows.get('people', user)) ?? { id: user, name: '', atMs: 0 }
-  const wasSeen = person.isSeen !== undefined
-  rows.put('people', { ...person, sees, hasAsked: asks, asks: isAsked, isSeen: isSeen || wasSeen ? isSeen : undefined })
+  const wasSeen = person.isSeen !== undefined || groups.includes(PRESENCE_HIDDEN)
+  rows.put('people', { ...person, isContact: person.isContact || isListed || undefined, sees, hasAsked: asks, asks: isAsked, isSeen: isSeen || wasSeen ? isSeen : undefined })
   return user
 }
 
@@ -150,17 +159,21 @@ class Arrival {
     rows.put('origins', { ...origin, order: message.order })
     if (about?.relation === Relation.REPLY) {
       const earlier = await referred(rows, id, this.account.user, about)
-      message.reply = earlier ? quoted(earlier) : { author: about.author, text: '' }
+      // The sender can name anybody as the author.
+      message.reply = { author: earlier?.author ?? about.author, order: earlier?.order }
     }
     if (this.#isMine) {
       message.sent = await sentOf(rows, message, place, Status.ACCEPTED)
       Object.assign(chat, { unread: 0, isAsking: false, hasWritten: true })
+      if (!isGroup(id)) await updatePerson(rows, id, { isContact: true })
     } else {
-      if (await this.#isStranger(chat)) chat.isAsking = true
+      if (!isGroup(id) && !chat.lastFrom && !chat.hasWritten && (await this.#isStranger(id))) chat.isAsking = true
+      await this.#expireProfile(envelope.from)
+      chat.unreadBytes = (chat.unread > 0 ? (chat.unreadBytes ?? 0) : 0) + (content.is === 'file' ? content.file.bytes : 0)
       chat.unread += 1
       chat.lastFrom = { order: message.order, at, place: isGroup(id) ? place : undefined }
     }
-    if (!chat.isAsking) expect(rows, message)
+    await expect(rows, chat, message)
     show(rows, chat, message)
     await putPlace(rows, message, place)
     return id
@@ -181,17 +194,21 @@ class Arrival {
       const sent = stored.sent?.is === 'expired' ? undefined : stored.sent
       Object.assign(message, { sent: await sentOf(rows, { ...message, sent }, place, Status.ACCEPTED), isInDoubt: undefined })
     }
-    if (!chat.isAsking && message.content !== stored.content) expect(rows, message)
+    if (message.content !== stored.content) await expect(rows, chat, message)
     rows.put('messages', message)
     await putPlace(rows, message, place)
     return chat.id
   }
 
-  /** Whether this is the first message of a person with whom this user has never written. */
-  async #isStranger({ id, lastFrom, hasWritten }: Chat): Promise<boolean> {
-    if (isGroup(id) || lastFrom || hasWritten) return false
+  /** Whether this user has not agreed to hear from a person. A service needs no consent. */
+  async #isStranger(id: string): Promise<boolean> {
     const person = await this.rows.get('people', id)
-    return !person?.sees && !person?.hasAsked
+    return !isService(id) && !person?.isContact && !person?.sees && !person?.hasAsked
+  }
+
+  async #expireProfile(id: string): Promise<void> {
+    const person = await this.rows.get('people', id)
+    if (person?.atMs && this.nowMs - person.atMs > AUTHOR_AGE_MAX_MS) this.rows.put('people', { ...person, atMs: 0 })
   }
 
   async #notice(): Promise<string | undefined> {
@@ -211,23 +228,30 @@ class Arrival {
       case 'lockChanged':
         return this.#accountChanged(notice.value.isSet ? 'lock-set' : 'lock-removed', notice.value)
       case 'blockChanged':
+        await updatePerson(this.rows, notice.value.user, { isBlocked: notice.value.blocked })
+        return notice.value.user
       case undefined:
         return undefined
     }
   }
 
   async #groupChanged(notice: GroupNotice): Promise<string> {
-    const { group, by, added, removed, name } = notice
+    const { group, by, added, removed, name, onlyAdminsPost } = notice
     const { rows, account } = this
     const chat = await chatOf(rows, group, this.nowMs)
     // The picture is asked for again.
     if (name) rows.put('people', { ...(await rows.get('people', group)), id: group, name, atMs: 0 })
+    const isInvited = added.includes(account.user) && (chat.last === undefined || chat.hasLeft)
+    if (isInvited && by !== account.user && (await this.#isStranger(by))) Object.assign(chat, { isAsking: true, addedBy: by })
     chat.hasLeft = removed.includes(account.user) || (chat.hasLeft && !added.includes(account.user))
-    const change = { by, added, removed, name: changedName(notice) }
+    const isSwitched = onlyAdminsPost !== Boolean(chat.onlyAdminsPost)
+    const change: GroupChange = { by, added, removed, name: changedName(notice) }
+    if (isSwitched) change.onlyAdminsPost = chat.onlyAdminsPost = onlyAdminsPost
     return show(rows, chat, this.#shown(chat, by, { is: 'change', change }))
   }
 
-  async #accountChanged(is: AccountChange['is'], { device, name }: { device: number; name: string }): Promise<string> {
+  async #accountChanged(is: AccountChange['is'], { device, name }: { device: number; name: string }): Promise<string | undefined> {
+    if (is === 'device-added' && device === this.account.device) return undefined
     const chat = await chatOf(this.rows, ROOST_CHAT, this.nowMs)
     if (device !== this.account.device) chat.unread += 1
     return show(this.rows, chat, this.#shown(chat, '', { is: 'account', change: { is, device: name } }))
@@ -242,7 +266,9 @@ class Arrival {
 /** Makes a message the last one of its chat. */
 function show(rows: Writer, chat: Chat, message: Message): string {
   rows.put('messages', message)
-  rows.put('chats', { ...chat, last: message.order, atMs: message.atMs })
+  // The sender chooses the time, and must not move the chat down the list.
+  const atMs = chat.last === undefined ? message.atMs : Math.max(chat.atMs, message.atMs)
+  rows.put('chats', { ...chat, last: message.order, atMs })
   return chat.id
 }
 
@@ -259,6 +285,14 @@ async function showGap(rows: Writer, isLoss: boolean, nowMs: number): Promise<st
   const order = nextOrder(chat, nowMs)
   const gap: Message = { chat: chat.id, order, id: `gap-${order}`, author: '', isMine: false, atMs: nowMs, content: { is: 'gap', isLoss } }
   return show(rows, { ...chat, unread: chat.unread + 1 }, gap)
+}
+
+/** Tells the user that this store has missed what other devices received while it was signed out. */
+export async function showSignIn(rows: Writer, nowMs: number): Promise<void> {
+  const chat = await chatOf(rows, ROOST_CHAT, nowMs)
+  const order = nextOrder(chat, nowMs)
+  const content: Content = { is: 'account', change: { is: 'signed-in-again', device: '' } }
+  show(rows, { ...chat, unread: chat.unread + 1 }, { chat: chat.id, order, id: `sign-in-${order}`, author: '', isMine: false, atMs: nowMs, content })
 }
 
 async function undelivered(rows: Writer, { group, id, members }: UndeliveredNotice): Promise<string | undefined> {

@@ -2,9 +2,9 @@
 
 import { Code, Relation, type SendAnswer, Status } from '../gen/roost/v1/messaging_pb.js'
 import { bodyOf } from './body.js'
-import { apply, chatOf, nextOrder, putPlace, quoted, remove } from './chats.js'
+import { apply, chatOf, nextOrder, putPlace, remove } from './chats.js'
 import { fromWire, type Outgoing } from './session.js'
-import { type About, type Account, type Bytes, type Content, isGroup, type Message, type Queued, ROOST_CHAT, value, type Writer } from './store.js'
+import { type About, type Account, type Content, isGroup, type Message, type Queued, ROOST_CHAT, updatePerson, value, type Writer } from './store.js'
 import { advance, question, sentOf } from './ticks.js'
 
 /** What a person does in a chat. */
@@ -22,11 +22,20 @@ export class NotSentYet extends Error {
   }
 }
 
-/** A file for a chat. */
-export interface Attachment {
+/** The account no longer has this device, so a message could never be sent. Sign in again first. */
+export class SignedOut extends Error {
+  override name = 'SignedOut'
+  constructor() {
+    super('this device was removed from its account')
+  }
+}
+
+/** A file for a chat, in memory. WebKit cannot store a `Blob` in private mode. */
+export interface FileDraft {
   is: 'file'
-  /** A `Blob` with its media type. */
-  content: Bytes
+  bytes: Uint8Array
+  /** The media type. */
+  type: string
   name: string
   /** A small JPEG picture, which others see at once. */
   preview?: Uint8Array
@@ -40,8 +49,9 @@ export interface Attachment {
 const RELATIONS = { reaction: Relation.REACTION, edit: Relation.EDIT, deletion: Relation.DELETION }
 
 /** Stores what a person has written. A file's message is sent after the upload. `id` must be new. */
-export async function write(rows: Writer, account: Account, to: string, draft: Draft | Attachment, id: string, nowMs: number): Promise<void> {
+export async function write(rows: Writer, account: Account, to: string, draft: Draft | FileDraft, id: string, nowMs: number): Promise<void> {
   if (to === ROOST_CHAT) throw new Error('nothing can be sent to ROOST_CHAT')
+  if (await value(rows, 'isRemoved')) throw new SignedOut()
   const chat = await chatOf(rows, to, nowMs)
   const order = nextOrder(chat, nowMs)
   if (draft.is !== 'text' && draft.is !== 'file') {
@@ -51,22 +61,23 @@ export async function write(rows: Writer, account: Account, to: string, draft: D
   const about = draft.replyTo && aboutOf(Relation.REPLY, draft.replyTo)
   const content = contentFor(account, draft)
   const message: Message = { chat: to, order, id, author: account.user, isMine: true, atMs: nowMs, content, sent: { is: 'queued' } }
-  if (draft.replyTo) message.reply = quoted(draft.replyTo)
+  if (draft.replyTo) message.reply = { author: draft.replyTo.author, order: draft.replyTo.order }
+  if (!chat.hasWritten && !isGroup(to)) await updatePerson(rows, to, { isContact: true })
   rows.put('messages', message)
   rows.put('chats', { ...chat, last: order, atMs: nowMs, unread: 0, isAsking: false, hasWritten: true, draft: undefined })
   if (draft.is === 'text') return rows.put('outbox', { order, id, to, about, ...bodyOf(content) })
-  rows.put('files', { chat: to, order, content: draft.content })
+  rows.put('files', { chat: to, order, bytes: draft.bytes })
   rows.put('transfers', { chat: to, order, is: 'upload', owner: account.user, about })
 }
 
-/** Replaces a refused or expired message by a new one. It is one transaction, so a second call sends nothing. */
+/** Replaces a refused, expired or unknown message by a new one. It is one transaction, so a second call sends nothing. */
 export async function writeAgain(rows: Writer, account: Account, chat: string, order: number, id: string, nowMs: number): Promise<void> {
   const { content, sent, reply } = (await rows.get('messages', [chat, order])) ?? {}
-  if (sent?.is !== 'refused' && sent?.is !== 'expired') return
+  if (sent?.is !== 'refused' && sent?.is !== 'expired' && sent?.is !== 'unknown') return
   const file = await rows.get('files', [chat, order])
   const replyTo = reply?.order === undefined ? undefined : await rows.get('messages', [chat, reply.order])
   if (content?.is === 'text') await write(rows, account, chat, { ...content, replyTo }, id, nowMs)
-  else if (content?.is === 'file' && file) await write(rows, account, chat, { ...content.file, ...content, content: file.content, replyTo }, id, nowMs)
+  else if (content?.is === 'file' && file) await write(rows, account, chat, { ...content.file, ...content, bytes: file.bytes, replyTo }, id, nowMs)
   else return
   await remove(rows, chat, order)
 }
@@ -99,13 +110,21 @@ export async function answered(rows: Writer, { to, order, id }: Pick<Outgoing, '
   await putPlace(rows, message, place)
 }
 
-/** Gives up the messages that a removed device has sent without an answer. The server knows ids by device, so a new one could double them. */
-export async function giveUpSent(rows: Writer): Promise<void> {
-  for (const { atMs, to, order } of await rows.scan('acceptances')) rows.delete('acceptances', [atMs, to, order])
-  for (const queued of await rows.scan('outbox')) {
-    if (!queued.sentAtMs) continue
+/**
+ * Gives up the messages that a removed device has sent without an answer. The server knows ids by device, so a new one could double
+ * them. The next device may get copies of all that the removed one has sent, and recognizes them by their origins.
+ */
+export async function giveUpSent(rows: Writer, { user: author, device }: Account): Promise<void> {
+  const [accepted, unanswered] = [await rows.scan('acceptances'), await rows.scan('outbox')]
+  for (const { to: chat, order, id, sentAtMs } of [...accepted, ...unanswered]) {
+    if (sentAtMs) rows.put('origins', { sentAtMs, chat, author, device, id, order })
+  }
+  for (const { atMs, to, order } of accepted) rows.delete('acceptances', [atMs, to, order])
+  for (const queued of unanswered.filter(({ sentAtMs }) => sentAtMs)) {
     rows.delete('outbox', [queued.to, queued.order])
-    await refused(rows, queued, Code.ID_TOO_OLD)
+    const message = await rows.get('messages', [queued.to, queued.order])
+    if (message?.sent?.is === 'queued') rows.put('messages', { ...message, sent: { is: 'unknown' } })
+    else await refused(rows, queued, Code.ID_TOO_OLD)
   }
 }
 
@@ -137,10 +156,10 @@ async function refused(rows: Writer, { to, order, statusOf, isRepeated, about, b
   rows.put('messages', { ...message, content, isEdited, reply, reactions: message.reactions ?? reactions })
 }
 
-function contentFor({ user }: Account, draft: Extract<Draft, { is: 'text' }> | Attachment): Content {
+function contentFor({ user }: Account, draft: Extract<Draft, { is: 'text' }> | FileDraft): Content {
   if (draft.is === 'text') return { is: 'text', text: draft.text }
-  const { content, name, preview, width, height, text = '' } = draft
-  return { is: 'file', text, file: { owner: user, id: '', name, type: content.type, bytes: content.size, preview, width, height, isHere: true } }
+  const { bytes, type, name, preview, width, height, text = '' } = draft
+  return { is: 'file', text, file: { owner: user, id: '', name, type, bytes: bytes.length, preview, width, height, isHere: true } }
 }
 
 function aboutOf(relation: Relation, { author, place }: Message): About {

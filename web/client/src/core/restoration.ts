@@ -17,6 +17,8 @@ const MARGIN_MS = 300_000
 
 /** Handles the restorations that are new to this device, and returns whether there are any. */
 export async function takeWelcome(rows: Writer, me: string, welcome: Welcome): Promise<boolean> {
+  // A restore may have brought the device back.
+  rows.delete('values', 'isRemoved')
   await forgetOld(rows, welcome)
   if (welcome.rewindTo) await moveCursor(rows, await value(rows, 'cursor'), fromWire(welcome.rewindTo))
   const known = (await value(rows, 'restores')) ?? []
@@ -25,6 +27,8 @@ export async function takeWelcome(rows: Writer, me: string, welcome: Welcome): P
   const changed = [...without(current, known), ...without(known, current)]
   if (changed.length === 0) return false
   keep(rows, 'restores', current)
+  // Its seq may be of the history that was lost.
+  rows.delete('values', 'formerCursor')
   // This is the first session with the restored cluster, so `restoredMs` is not needed: every answer so far is of the old one.
   await repeatSince(rows, me, Math.min(...changed.map(({ backupMs }) => backupMs)) - MARGIN_MS)
   // New messages may get lower seqs than the old cluster's receipts cover.
@@ -36,18 +40,22 @@ export async function takeWelcome(rows: Writer, me: string, welcome: Welcome): P
 
 /**
  * The messages of the outbox that can be sent now. A reference names the newest place of its message. So a chat stops at a reference
- * to a message that has no new place yet. It also stops at a file that is being uploaded again.
+ * to a message that has no new place yet. It also stops at a file that is being uploaded.
  */
 export async function sendable(rows: Reader, me: string, range: Range): Promise<Queued[]> {
   const ready: Queued[] = []
   const stopped = new Set<string>()
+  const uploads = (await rows.scan('transfers', range)).filter(({ is }) => is === 'upload')
   for (const queued of await rows.scan('outbox', range)) {
-    const { to, order, kind, about } = queued
+    const { to, order, about, statusOf } = queued
     if (stopped.has(to)) continue
     const target = about && (await referred(rows, to, me, about))
     const isEarly = target && target.order < order && (await rows.get('outbox', [to, target.order]))?.isRepeated
-    if (isEarly || (kind === Kind.FILE && (await rows.get('transfers', [to, order]))?.is === 'upload')) stopped.add(to)
-    else ready.push(target?.place && about ? { ...queued, about: { ...about, place: target.place } } : queued)
+    const waitsForFile = uploads.some((upload) => upload.chat === to && upload.order <= order)
+    // A deletion or a question has no position in the chat, so it need not wait for a new file.
+    const isRevision = statusOf !== undefined || (about !== undefined && about.relation !== Relation.REPLY)
+    if (isEarly || (waitsForFile && queued.isRepeated)) stopped.add(to)
+    else if (!waitsForFile || isRevision) ready.push(target?.place && about ? { ...queued, about: { ...about, place: target.place } } : queued)
   }
   return ready
 }

@@ -28,9 +28,15 @@ export interface Chat {
   answeredTo?: number
   /** The order of this device's last reaction, edit or deletion. They are no messages of the chat. */
   lastRevision?: number
+  /** The stranger who has added this user to the group. */
+  addedBy?: string
+  /** Only the administrators of this group may post. */
+  onlyAdminsPost?: boolean
+  /** Bytes of the files among the unread messages. */
+  unreadBytes?: number
   /** This user has written something here. */
   hasWritten?: boolean
-  /** A stranger has written, and is not accepted yet. */
+  /** A stranger has written, or has added this user to the group, and is not accepted yet. */
   isAsking?: boolean
   /** This device no longer belongs to the group. */
   hasLeft?: boolean
@@ -50,6 +56,8 @@ export type Tick = 'delivered' | 'read' | 'expired'
 /** Where a message of mine is on its way. */
 export type Sent =
   | { is: 'queued' | 'accepted' | Tick }
+  /** A device that was removed since may have sent it. It is never sent again automatically. */
+  | { is: 'unknown' }
   /** `code` is a `Code` of the protocol. */
   | { is: 'refused'; code: number }
 
@@ -72,7 +80,7 @@ export type Content =
   | { is: 'account'; change: AccountChange }
 
 export interface AccountChange {
-  is: 'device-added' | 'device-removed' | 'lock-set' | 'lock-removed'
+  is: 'device-added' | 'device-removed' | 'lock-set' | 'lock-removed' | 'signed-in-again'
   /** The name of the device that was added or removed, or has changed the lock. Empty for an administrator. */
   device: string
 }
@@ -98,19 +106,11 @@ export interface FileInfo {
   isGone?: boolean
 }
 
-/** The part of a `Blob` that this directory needs. */
-export interface Bytes {
-  readonly size: number
-  readonly type: string
-  arrayBuffer(): Promise<ArrayBuffer>
-  slice(from: number, to: number): Bytes
-}
-
 /** The content of a message's file. */
 export interface FileContent {
   chat: string
   order: number
-  content: Bytes
+  bytes: Uint8Array
 }
 
 /** What is still to do with the file of a message. */
@@ -129,6 +129,8 @@ export interface Transfer {
 export interface GroupChange {
   by: string
   name?: string
+  /** Set if the change allows only administrators to post, or everybody again. */
+  onlyAdminsPost?: boolean
   added: string[]
   removed: string[]
 }
@@ -156,7 +158,8 @@ export interface Message {
   /** Members of the group that do not get this message of mine, because their queues are full. */
   notDeliveredTo?: string[]
   isEdited?: boolean
-  reply?: { author: string; order?: number; text: string; preview?: Uint8Array }
+  /** The message that this one replies to. Its content is not copied, so that a deletion removes it here, too. */
+  reply?: { author: string; order?: number }
   /** The emoji of each person. */
   reactions?: Record<string, string>
 }
@@ -233,6 +236,10 @@ export interface Values {
   /** Keys of devices that are being added: a repeated call needs the same key. */
   joining: { user: string; key: Uint8Array }
   cursor: Cursor
+  /** The cursor of the removed device that this store had before. Entries up to it are stored already. */
+  formerCursor: Cursor
+  /** The server has said that the account no longer has this device. */
+  isRemoved: true
   /** The last seq before each jump of the cursor, newest first. */
   beforeJumps: number[]
   /** The restores of the cluster, as of this device's last session. */
@@ -248,9 +255,14 @@ export interface Person {
   id: string
   name: string
   picture?: Uint8Array
-  pictureType?: string
+  /** Somebody else has the same name, apart from case, spacing and punctuation. */
+  isNameShared?: boolean
   /** When it was asked for. */
   atMs: number
+  /** This user has written to the person, accepted them, or has them in the contact list. */
+  isContact?: boolean
+  /** This user has blocked the person. */
+  isBlocked?: boolean
   /** This user sees when the person is online. */
   sees?: boolean
   /** This user has asked for that, and has no answer yet. */
@@ -339,4 +351,21 @@ export function keep<Name extends keyof Values>(rows: Writer, name: Name, value:
 /** The chat with gaps and news about the account. No user or group has this name, and nothing can be sent there. */
 export const ROOST_CHAT = '~roost'
 
+/** The contact group of people from whom this user hides their presence. It is on the server, so that all devices respect it. */
+export const PRESENCE_HIDDEN = 'Presence hidden'
+
 export const isGroup = (id: string): boolean => id.startsWith('group.')
+
+/** Whether this is a service account. Only administrators create such ids, so users cannot imitate them. */
+export const isService = (id: string): boolean => /^(?!user\.|group\.)[a-z][a-z0-9._-]{0,63}$/.test(id)
+
+/** Changes some fields of a person, who may be new. */
+export async function updatePerson(rows: Writer, id: string, change: Partial<Person>): Promise<void> {
+  rows.put('people', { id, name: '', atMs: 0, ...(await rows.get('people', id)), ...change })
+}
+
+/** Whether a failed write was caused by a lack of space. SQLite's code for that is 13. */
+export function isStoreFull(error: unknown): boolean {
+  const { name, errcode } = Object(error) as { name?: string; errcode?: number }
+  return name === 'QuotaExceededError' || errcode === 13
+}

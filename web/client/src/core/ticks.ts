@@ -28,7 +28,7 @@ export async function takeReceipts(rows: Writer, { receipts, missedUpTo }: Recei
 
 /** The tick of a message at this place: what the server has answered, and the receipts that came before. */
 export async function sentOf(rows: Reader, { chat, sent }: Message, place: Cursor, status: Status): Promise<Sent> {
-  let now = further(sent && sent.is !== 'queued' ? sent : { is: 'accepted' }, TICKS[status])
+  let now = further(sent && sent.is !== 'queued' && sent.is !== 'unknown' ? sent : { is: 'accepted' }, TICKS[status])
   // A watermark does not count for an expired message, so `expired` is first.
   for (const tick of ['expired', 'read', 'delivered'] as const) {
     const key = [chat, place.incarnation, tick]
