@@ -35,6 +35,7 @@ pub(super) struct Received {
     pub(super) groups: Groups,
     pub(super) names: Names,
     user: UserId,
+    device: u32,
     /// What the device had acknowledged before this stream.
     begin: Cursor,
     readable: VecDeque<Readable>,
@@ -60,6 +61,7 @@ impl Received {
             groups: Groups::default(),
             names: Names::default(),
             user: by.user.clone(),
+            device: by.device,
             begin,
             readable: VecDeque::new(),
         }
@@ -210,6 +212,7 @@ impl Received {
                 vec![push]
             }
             Some(notice::Notice::BlockChanged(_) | notice::Notice::Read(_)) => Vec::new(),
+            Some(notice::Notice::DeviceAdded(added)) if added.device == self.device => Vec::new(),
             Some(notice::Notice::GroupChanged(changed)) => self.room_changed(&changed),
             _ => vec![self.note(&notice_text(envelope))],
         }
