@@ -27,9 +27,15 @@ export function shortNameOf(id: string, person: Person | undefined): string {
 
 export const isTrusted = (id: string, person: Person | undefined): boolean => isService(id) || Boolean(person?.isContact || person?.sees)
 
+/** Cyrillic and Greek letters can pose as Latin ones (Unicode TS #39, section 5). */
+const mixesScripts = (name: string): boolean => /\p{sc=Latin}/u.test(name) && /[\p{sc=Cyrillic}\p{sc=Greek}]/u.test(name)
+
+/** Whether this is a service account that exists. A link can open a chat with any id. */
+export const isOfficial = (id: string, person: Person | undefined): boolean => isService(id) && Boolean(person?.name || person?.hasSent)
+
 function isKnownByName(id: string, person: Person): boolean {
   const isReserved = [words.you.toLowerCase(), 'roost'].includes(person.name.normalize('NFKD').toLowerCase().replace(/\P{L}/gu, ''))
-  return isService(id) || (isTrusted(id, person) && !person.isNameShared && !isReserved)
+  return isService(id) || (isTrusted(id, person) && !person.isNameShared && !isReserved && !mixesScripts(person.name))
 }
 
 /** Returns what identifies a person: a phone number, or the id of an app's user. */

@@ -29,7 +29,7 @@ export async function notify(registration: ServiceWorkerRegistration, roost: Roo
   if (!body) return
   // Anybody can give a group any name.
   const author = isGroup(id) ? `${nameOf(lastMessage.author, (await roost.chat(lastMessage.author)).person)}: ` : ''
-  const title = isGroup(id) && chat.isAsking ? `${words.request} ${nameOf(id, person)}` : nameOf(id, person)
+  const title = isGroup(id) && chat.isAsking ? `${words.request}: ${nameOf(id, person)}` : nameOf(id, person)
   await registration.showNotification(title, { body: author + body, tag: id, data, icon: 'icon.svg' })
 }
 

@@ -46,6 +46,14 @@ export function go(address: string): void {
   } else location.hash = address
 }
 
+/** Shows a message, also if the address names it already and the user has scrolled away. */
+export function goToMessage(chat: string, order?: number): void {
+  const address = chatAddress(chat, order)
+  if (address !== (IS_ELEMENT ? inner : location.hash)) return go(address)
+  goInstead(chatAddress(chat))
+  setTimeout(() => goInstead(address), 50)
+}
+
 /** Leaves a place that the back button should not show again, such as a form that is sent. */
 export function goInstead(address: string): void {
   if (IS_ELEMENT) go(address)

@@ -39,6 +39,8 @@ class Agreement {
     if (this.roost.connection.is !== 'online') return
     for (const { id, hasWritten, person } of await this.roost.chats()) {
       if (!isPerson(id) || !hasWritten || person?.isBlocked) continue
+      // After a withdrawal this user asks again, because the person can only allow what was asked for.
+      if (person?.sees) this.#said.delete(`${id} ${Subscription.SUBSCRIBE}`)
       if (!person?.sees && !person?.hasAsked) await this.#say(id, Subscription.SUBSCRIBE)
       if (person?.asks && person.isSeen === undefined) await this.#say(id, Subscription.SUBSCRIBED)
     }
@@ -80,6 +82,7 @@ export function useSeen(user: string, maySee: boolean): string {
       end()
     }
   }, [roost, user, maySee, isOnline])
+  if (!maySee) return ''
   if (isOnline) return words.online
   if (seenMs === 0) return ''
   const day = dayName(seenMs)

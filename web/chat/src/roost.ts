@@ -1,7 +1,7 @@
 /** The device of this browser, and what components show of its store. */
 
 import { createContext, use, useEffect, useState, useSyncExternalStore } from 'react'
-import { type Change, type ChatEntry, type ConnectionState, GroupRole, isGroup, isService, type MessageEntry, Refusal, type Roost } from 'roost-client'
+import { type Change, type ChatEntry, type ConnectionState, type GroupRole, isGroup, type MessageEntry, needsConsent, Refusal, type Roost } from 'roost-client'
 
 export const Device = createContext<Roost | undefined>(undefined)
 
@@ -100,19 +100,16 @@ export function useMessages(chat: string, limit: number, before: number): Messag
 
 /**
  * Lists the groups of the account on a device that has just signed in. If the server does not answer, each one appears with its next message.
- *
- * The server does not know which groups the user has accepted, so a group that only strangers administer is a message request.
+ * A group that is new to this device is a message request.
  */
 export async function addGroups(roost: Roost): Promise<void> {
-  const [{ groups }, { contacts }] = await Promise.all([roost.accounts.listGroups({}), roost.accounts.listContacts({})])
-  const known = new Set([roost.account?.user, ...contacts.filter(({ isListed }) => isListed).map(({ user }) => user)])
-  const joined = new Set(groups.map(({ group }) => group))
+  const joined = new Set((await roost.accounts.listGroups({})).groups.map(({ group }) => group))
   for (const { id } of await roost.chats()) if (isGroup(id) && !joined.has(id)) await roost.change(id, { hasLeft: true })
   for (const group of joined) {
-    const isNew = !group.startsWith('group.app.') && (await roost.chat(group)).last === undefined
-    const members = isNew ? (await roost.accounts.getGroup({ group })).members : []
-    const isAsking = isNew && !members.some(({ user, role }) => role > GroupRole.MEMBER && (known.has(user) || isService(user)))
-    await roost.change(group, isAsking ? { isAsking, hasLeft: false } : { hasLeft: false })
+    const { onlyAdminsPost } = await roost.accounts.getGroup({ group })
+    const { last, isAsking } = await roost.chat(group)
+    const isUnknown = needsConsent(group) && last === undefined && isAsking === undefined
+    await roost.change(group, { hasLeft: false, onlyAdminsPost, ...(isUnknown && { isAsking: true }) })
   }
 }
 

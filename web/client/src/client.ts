@@ -206,6 +206,7 @@ export class Roost {
 
   /** Lets a person who has asked for it see when this user is online, or ends that. All devices of this user learn the choice. */
   async setPresenceShared(user: string, isShared: boolean): Promise<void> {
+    if (!isShared) this.#tellPresence(false, user)
     const { name = '', groups = [] } = (await this.accounts.listContacts({})).contacts.find((contact) => contact.user === user) ?? {}
     await this.accounts.subscribe({ user, step: isShared ? Subscription.SUBSCRIBED : Subscription.UNSUBSCRIBED })
     const others = groups.filter((group) => group !== PRESENCE_HIDDEN)
@@ -244,7 +245,8 @@ export class Roost {
 
   /** The latest messages that contain all words of `term`, ignoring case and accents; at most `max`. The search ends early if `signal` is aborted. */
   async search(term: string, max: number, signal?: AbortSignal): Promise<MessageEntry[]> {
-    const folded = (text: string): string => text.normalize('NFD').replace(/[\u0300-\u036f]/g, '').toLocaleLowerCase()
+    // Normalization takes quadratic time for a run of combining marks.
+    const folded = (text: string): string => text.replace(/\p{M}{8,}/gu, '').normalize('NFD').replace(/[\u0300-\u036f]/g, '').toLocaleLowerCase()
     const words = folded(term).split(/\s+/)
     const matches = (text: string): boolean => words.every((word) => text.includes(word))
     let found: Message[] = []
@@ -312,7 +314,7 @@ export class Roost {
   }
 
   /** Changes what this device keeps about a chat. */
-  async change(chat: string, change: Partial<Pick<Chat, 'draft' | 'isPinned' | 'isMuted' | 'isArchived' | 'isAsking' | 'hasLeft'>>): Promise<void> {
+  async change(chat: string, change: Partial<Pick<Chat, 'draft' | 'isPinned' | 'isMuted' | 'isArchived' | 'isAsking' | 'hasLeft' | 'onlyAdminsPost'>>): Promise<void> {
     await this.#change([chat], async (rows) => {
       rows.put('chats', { ...(await chatOf(rows, chat, Date.now())), ...change })
       if (change.isAsking === false && !isGroup(chat)) await updatePerson(rows, chat, { isContact: true })

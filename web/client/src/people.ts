@@ -111,10 +111,12 @@ export class People {
 async function markSharedNames(rows: Writer): Promise<void> {
   const keyOf = ({ id, name }: Person): string => (name || (isService(id) ? id : '')).normalize('NFKD').toLowerCase().replace(/[^\p{L}\p{N}]/gu, '')
   const people = (await rows.scan('people')).filter((person) => !isGroup(person.id) && keyOf(person))
+  // A stranger must not be able to cast doubt on a contact.
+  const isTrusted = ({ id, isContact, sees }: Person): boolean => isService(id) || Boolean(isContact || sees)
   const counts = new Map<string, number>()
-  for (const key of people.map(keyOf)) counts.set(key, (counts.get(key) ?? 0) + 1)
+  for (const key of people.filter(isTrusted).map(keyOf)) counts.set(key, (counts.get(key) ?? 0) + 1)
   for (const person of people) {
-    const isNameShared = counts.get(keyOf(person)) !== 1
+    const isNameShared = (counts.get(keyOf(person)) ?? 0) > Number(isTrusted(person))
     if (isNameShared !== Boolean(person.isNameShared)) rows.put('people', { ...person, isNameShared })
   }
 }

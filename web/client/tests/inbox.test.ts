@@ -275,3 +275,8 @@ test('a new device learns that presence is hidden from a contact', async () => {
   await receive(1, notice({ case: 'contactChanged', value: { contact: { user: BOB, isAsked: true, groups: [PRESENCE_HIDDEN] } } }))
   assert.equal((await store.read((rows) => rows.get('people', BOB)))?.isSeen, false)
 })
+
+test('a group is a message request on a device that has not seen the user join', async () => {
+  await receive(1, text('one', { group: GROUP }), text('two', { group: 'group.app.team' }))
+  assert.deepEqual([(await chatRow(GROUP))?.isAsking, (await chatRow('group.app.team'))?.isAsking], [true, undefined])
+})

@@ -241,6 +241,7 @@ test('a chat that was read is marked again, at the old place and at the new one'
     return [value.upTo?.seq, value.place?.seq]
   }
   await scene.push(1n, 'one', { group: GROUP, place: place(5n) })
+  await scene.roost.change(GROUP, { isAsking: false })
   await scene.roost.markRead(GROUP)
   assert.deepEqual(await marked(), [1n, 5n])
   await scene.connect(BACKUP_MS + 10n, 1)

@@ -90,7 +90,7 @@ function Entry({ chat, isCurrent, typing }: { chat: ChatEntry; isCurrent: boolea
               </>
             ) : (
               <>
-                {chat.isAsking && isGroup(id) && <span className="now">{words.request} </span>}
+                {chat.isAsking && isGroup(id) && <span className="now">{words.request}{lastMessage && ': '}</span>}
                 {lastMessage && <Preview message={lastMessage} />}
               </>
             )}

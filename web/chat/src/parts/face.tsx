@@ -2,7 +2,7 @@
 
 import type { ReactNode } from 'react'
 import { type ChatEntry, isGroup, isService, type Person, ROOST_CHAT, type Sent } from 'roost-client'
-import { nameOf } from '../names'
+import { isOfficial, nameOf } from '../names'
 import { useChat } from '../roost'
 import { words } from '../words'
 import { useAddress } from './address'
@@ -28,7 +28,7 @@ export function Face({ id, person, small }: { id: string; person?: Person; small
   return (
     <span className={kind} style={{ '--hue': hueOf(id) } as object}>
       <span aria-hidden="true">{picture ? <img src={picture} alt="" /> : initials || <Icon name={icon} />}</span>
-      {isService(id) && <Icon name="verified" label={words.service} />}
+      {isOfficial(id, person) && <Icon name="verified" label={words.service} />}
     </span>
   )
 }

@@ -1,8 +1,8 @@
 /** About a person or a group, and what can be done with the chat. */
 
 import type { ReactNode } from 'react'
-import { type ChatEntry, isGroup, isService } from 'roost-client'
-import { fullAddressOf, isPerson, isTrusted, nameOf, shortNameOf } from '../names'
+import { type ChatEntry, isGroup } from 'roost-client'
+import { fullAddressOf, isPerson, isOfficial, isTrusted, nameOf, shortNameOf } from '../names'
 import { Face } from '../parts/face'
 import { Icon } from '../parts/icon'
 import { Failure, Room, Row, useWork } from '../parts/room'
@@ -37,7 +37,7 @@ function Person({ chat }: { chat: ChatEntry }): ReactNode {
       <div className="self">
         <Face id={id} person={person} />
         <h2 dir="auto">{name}</h2>
-        <p>{isService(id) ? words.serviceHint : <bdi>{fullAddressOf(id)}</bdi>}</p>
+        <p>{isOfficial(id, person) ? words.serviceHint : <bdi>{fullAddressOf(id)}</bdi>}</p>
         {!isTrusted(id, person) && <p>{words.notInContacts}</p>}
       </div>
       <ChatRows chat={chat} />

@@ -8,7 +8,7 @@ import { Face } from '../parts/face'
 import { Icon } from '../parts/icon'
 import { FaceChooser, Failure, Field, NameForm, PersonRow, Qr, Question, Room, Row, useWork } from '../parts/room'
 import { goBack, linkAddress, type Room as RoomName, roomAddress } from '../place'
-import { isAbout, setBlocked, useChat, useRoost, useStored } from '../roost'
+import { isAbout, setBlocked, useChat, useConnection, useRoost, useStored } from '../roost'
 import { dayName, words } from '../words'
 import { SignOut } from './leave'
 
@@ -77,6 +77,8 @@ function Notifications(): ReactNode {
 /** The server counts days in UTC. Their noon has the same date in nearly all time zones. */
 const day = (days: number): string => dayName((days + 0.5) * 86_400_000)
 
+const WhenOnline = (): ReactNode => useConnection().is === 'offline' && <p className="lead">{words.listWhenOnline}</p>
+
 export function Devices(): ReactNode {
   const roost = useRoost()
   const work = useWork()
@@ -90,6 +92,7 @@ export function Devices(): ReactNode {
   return (
     <Room title={words.devices} back={roomAddress('settings')}>
       <Failure text={work.error} />
+      {!devices && <WhenOnline />}
       <ul className="rows">
         {devices?.map(({ name, isCaller, seenDay }) => (
           <Row
@@ -196,6 +199,7 @@ export function Blocked(): ReactNode {
   return (
     <Room title={words.blockedPeople} back={roomAddress('settings')}>
       <Failure text={work.error} />
+      {!users && <WhenOnline />}
       {users?.length === 0 && <p className="lead">{words.nobodyBlocked}</p>}
       <ul className="rows">
         {users?.map((user) => (

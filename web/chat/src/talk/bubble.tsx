@@ -1,6 +1,6 @@
 /** One message. */
 
-import { type KeyboardEvent, type ReactNode, type TouchEvent, useEffect, useRef, useState } from 'react'
+import { type KeyboardEvent, type ReactNode, type TouchEvent, use, useEffect, useRef, useState } from 'react'
 import { GroupRole, isPicture, type MessageEntry } from 'roost-client'
 import { excerpt } from '../excerpt'
 import { useAddress } from '../parts/address'
@@ -8,13 +8,13 @@ import { hueOf, Tick, useName } from '../parts/face'
 import { Icon, Tool } from '../parts/icon'
 import { wordsOf, wordsOfUpload } from '../parts/refusal'
 import { Question } from '../parts/room'
-import { chatAddress, go, readersAddress } from '../place'
-import { useChat, useConnection, useMembers, useRoost } from '../roost'
+import { go, goToMessage, readersAddress } from '../place'
+import { useMembers, useRoost } from '../roost'
 import { timeOf, words } from '../words'
 import { FileBody } from './file'
 import { MessageText } from './links'
 import { Menu } from './menu'
-import type { Task } from './task'
+import { CanWrite, type Task } from './task'
 
 /** A message that has no tick yet is an outline. Not at once, or each message would flicker. */
 const OUTLINE_AFTER_MS = 1_000
@@ -33,7 +33,7 @@ export function Bubble(props: {
   const [menu, setMenu] = useState(false)
   const [isDeleting, setDeleting] = useState(false)
   const press = useRef<ReturnType<typeof setTimeout>>(undefined)
-  const canSend = useConnection().is !== 'ended'
+  const canSend = use(CanWrite)
   const isGone = content.is === 'deleted' || content.is === 'withdrawn'
   const waits = useWaits(message)
   // A ring shows how far the file is.
@@ -73,7 +73,7 @@ export function Bubble(props: {
       {!isGone && (
         <span className="acts">
           <Tool icon="smile" label={words.react} isForMouse onPress={() => setMenu(true)} />
-          {canSend && message.place && <Tool icon="reply" kind="reply" label={words.reply} flips isForMouse onPress={() => onTask({ is: 'reply', message })} />}
+          {canSend && message.place && <Tool icon="reply" label={words.reply} flips isForMouse onPress={() => onTask({ is: 'reply', message })} />}
           <Tool icon="more" label={words.more} isForMouse onPress={() => setMenu(true)} />
         </span>
       )}
@@ -115,7 +115,7 @@ function Quote({ chat, reply }: { chat: string; reply: NonNullable<MessageEntry[
       className={preview ? 'quote has-shot' : 'quote'}
       style={{ '--hue': hueOf(reply.author) } as object}
       disabled={reply.order === undefined || reply.isDeleted}
-      onClick={() => go(chatAddress(chat, reply.order))}
+      onClick={() => goToMessage(chat, reply.order)}
     >
       <b dir="auto">{reply.author === me ? words.you : name}</b>
       <span className="one" dir="auto">
@@ -167,6 +167,7 @@ function Body({ message, isLate, children }: { message: MessageEntry; isLate: bo
 function Likes({ message, reactions }: { message: MessageEntry; reactions: Record<string, string> }): ReactNode {
   const roost = useRoost()
   const me = roost.account?.user ?? ''
+  const canSend = use(CanWrite)
   const counts = new Map<string, number>()
   for (const emoji of Object.values(reactions)) counts.set(emoji, (counts.get(emoji) ?? 0) + 1)
   return (
@@ -175,7 +176,7 @@ function Likes({ message, reactions }: { message: MessageEntry; reactions: Recor
         const isMine = reactions[me] === emoji
         const toggle = (): void => void roost.send(message.chat, { is: 'reaction', emoji: isMine ? '' : emoji, to: message })
         return (
-          <button key={emoji} type="button" aria-pressed={isMine} aria-label={`${emoji} ${count}`} disabled={roost.isRemoved} onClick={toggle}>
+          <button key={emoji} type="button" aria-pressed={isMine} aria-label={`${emoji} ${count}`} disabled={!canSend} onClick={toggle}>
             {emoji}
             {count > 1 && <b>{count}</b>}
           </button>
@@ -237,9 +238,9 @@ function Fault({ message, name, onTask }: { message: MessageEntry; name: string;
 function Deletion({ message, isAsked, onClose }: { message: MessageEntry; isAsked: boolean; onClose: () => void }): ReactNode {
   const roost = useRoost()
   const isAdmin = useMembers(message.chat)?.some(({ user, role }) => user === roost.account?.user && role > GroupRole.MEMBER)
-  const hasLeft = useChat(message.chat)?.hasLeft
+  const canSend = use(CanWrite)
   if (!isAsked) return null
   const here = { text: words.deleteHere, isBad: true, onPress: () => void roost.remove(message) }
   const all = { text: words.deleteForAll, isBad: true, onPress: () => void roost.send(message.chat, { is: 'deletion', of: message }) }
-  return <Question title={words.deleteQuestion} answers={(message.isMine || isAdmin) && message.place && !roost.isRemoved && !hasLeft ? [all, here] : [here]} onClose={onClose} />
+  return <Question title={words.deleteQuestion} answers={(message.isMine || isAdmin) && message.place && canSend ? [all, here] : [here]} onClose={onClose} />
 }

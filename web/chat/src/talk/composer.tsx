@@ -74,10 +74,11 @@ export function Composer(props: {
   const submit = (event?: FormEvent): void => {
     event?.preventDefault()
     const isFirst = storing.current.length === 0
-    const files = hasFiles ? attached.files.filter((file) => !storing.current.some(({ files }) => files.includes(file))) : []
+    const files = hasFiles ? attached.files.filter((file) => !submitted.has(file)) : []
     const written = { text: unsent(text), files, task: isFirst ? task : undefined }
     if (!written.text.trim() && files.length === 0) return
     storing.current.push(written)
+    for (const file of files) submitted.add(file)
     keepDraft(undefined)
     tellTyping(false)
     field.current?.focus()
@@ -88,7 +89,7 @@ export function Composer(props: {
         console.error(error)
         setError(hasFiles && isStoreFull(error) ? words.noRoomForFile : reasonOf(error))
       })
-      .finally(() => (storing.current = []))
+      .finally(() => storing.current.splice(0).forEach(({ files }) => files.forEach((file) => submitted.delete(file))))
   }
   const onKey = (event: KeyboardEvent): void => {
     if (event.key === 'Escape') onDone()
@@ -145,6 +146,9 @@ export function Composer(props: {
 }
 
 const without = (text: string, begin: string): string => (text.startsWith(begin) ? text.slice(begin.length) : text)
+
+/** Files that are being stored. That can outlast the composer, and the next one must not send them again. */
+const submitted = new WeakSet<Attached>()
 
 /** Stores what is to be sent. The text belongs to the last file. */
 async function store(roost: Roost, chat: string, { text, files, task }: Written, onStored: (files: Attached[]) => void): Promise<void> {

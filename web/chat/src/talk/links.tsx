@@ -1,4 +1,5 @@
 import { type ReactNode, useState } from 'react'
+import { flushSync } from 'react-dom'
 import { excerpt } from '../excerpt'
 import { words } from '../words'
 
@@ -17,11 +18,18 @@ export function MessageText({ text }: { text: string }): ReactNode {
   return (
     <>
       {linked(start)}{' '}
-      <button type="button" className="as-link" onClick={() => setLength(4 * length)}>
+      <button type="button" className="as-link" onClick={({ currentTarget }) => keepingTop(currentTarget.parentElement, () => setLength(4 * length))}>
         {words.readMore}
       </button>
     </>
   )
+}
+
+/** The conversation is anchored at its bottom, so a message would grow upwards, away from the line that the user reads. */
+function keepingTop(element: HTMLElement | null, grow: () => void): void {
+  const before = element?.getBoundingClientRect().top ?? 0
+  flushSync(grow)
+  element?.closest('.scroll')?.scrollBy(0, element.getBoundingClientRect().top - before)
 }
 
 function linked(text: string): ReactNode {
@@ -39,7 +47,7 @@ function linked(text: string): ReactNode {
 
 /** Shows the host that the browser will contact: in Punycode, and without a user name that could pose as one. */
 function labelOf(link: string): string {
-  const [, authority = '', rest = ''] = /^https?:\/\/([^/\\?#]*)(.*)$/su.exec(link) ?? []
+  const [, authority = '', rest = ''] = /^https?:[/\\]+([^/\\?#]*)(.*)$/su.exec(link) ?? []
   return (URL.canParse(link) && authority ? new URL(link).host : authority) + rest
 }
 

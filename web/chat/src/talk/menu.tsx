@@ -1,13 +1,13 @@
 /** What people can do with a message. The message stays where it is, and the rest goes dark. */
 
-import { type ReactNode, useLayoutEffect, useRef } from 'react'
+import { type ReactNode, use, useLayoutEffect, useRef } from 'react'
 import { isGroup, type MessageEntry } from 'roost-client'
 import { arrows } from '../parts/arrows'
 import { Icon } from '../parts/icon'
 import { forwardAddress, go, readersAddress } from '../place'
-import { useChat, useRoost } from '../roost'
+import { useRoost } from '../roost'
 import { words } from '../words'
-import type { Task } from './task'
+import { CanWrite, type Task } from './task'
 
 const MOODS = ['👍', '❤️', '😂', '😮', '😢', '🙏']
 /** The distance to the message and to the edges of the window, in pixels. */
@@ -21,9 +21,7 @@ export function Menu(props: { message: MessageEntry; onTask: (task: Task) => voi
     if (dialog.current) show(dialog.current)
   }, [])
   const { chat, order, content, isMine, reactions } = message
-  // Only a device that can send refers to a message.
-  const hasLeft = useChat(chat)?.hasLeft
-  const place = roost.isRemoved || hasLeft ? undefined : message.place
+  const place = use(CanWrite) ? message.place : undefined
   const text = 'text' in content ? content.text : ''
   const canForward = !roost.isRemoved && (content.is === 'text' || (content.is === 'file' && content.file.isHere))
   const mood = reactions?.[roost.account?.user ?? '']

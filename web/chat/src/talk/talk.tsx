@@ -3,7 +3,7 @@
 import { type DragEvent, type ReactNode, use, useEffect, useState } from 'react'
 import { type ChatEntry, GroupRole, isGroup, isService, type Roost, ROOST_CHAT } from 'roost-client'
 import { Notes } from '../chats/notes'
-import { isTrusted, nameOf, shortNameOf, spaced } from '../names'
+import { isOfficial, isTrusted, nameOf, shortNameOf, spaced } from '../names'
 import { closeNotifications } from '../notices'
 import { Face } from '../parts/face'
 import { Back, Icon, Tool } from '../parts/icon'
@@ -14,7 +14,7 @@ import { isAbout, OnScreen, setBlocked, useChat, useConnection, useMembers, useR
 import { words } from '../words'
 import { type AttachedFiles, useAttached } from './attached'
 import { Composer } from './composer'
-import type { Task } from './task'
+import { CanWrite, type Task } from './task'
 import { Thread } from './thread'
 
 /** Interval at which the name and picture of the open chat are read again. */
@@ -70,7 +70,9 @@ export function Talk({ chat, at, typing }: { chat: string; at?: number; typing?:
       </header>
       <Notes />
       {entry && since && (
-        <Thread chat={entry} name={short} since={since} isTyping={typing !== undefined} at={at} onTask={setTask} />
+        <CanWrite value={canWrite}>
+          <Thread chat={entry} name={short} since={since} isTyping={typing !== undefined} at={at} onTask={setTask} />
+        </CanWrite>
       )}
       {entry?.hasLeft ? (
         <p className="hint">{words.leftGroup}</p>
@@ -154,7 +156,7 @@ function Below({ chat: { id, person }, isTyping }: { chat: ChatEntry; isTyping: 
   if (person?.isBlocked) return words.blocked
   if (isTyping) return words.isTyping
   if (id === ROOST_CHAT) return words.aboutAccount
-  if (isService(id)) return words.service
+  if (isService(id)) return isOfficial(id, person) && words.service
   if (!isGroup(id)) return isTrusted(id, person) ? seen || (person?.name && <bdi>{spaced(id)}</bdi>) : words.notInContacts
   if (members.length > NAMES_MAX) return words.countPeople(members.length)
   const others = members.filter(({ user }) => user !== me).map(({ user }) => <Member key={user} id={user} />)
@@ -186,7 +188,7 @@ function Stranger({ chat, addedBy }: { chat: string; addedBy?: string }): ReactN
   }
   return (
     <div className="ask">
-      <p>{isGroup(chat) ? words.strangersGroup : words.stranger}</p>
+      <p>{!isGroup(chat) ? words.stranger : addedBy ? words.strangersGroup : words.unknownGroup}</p>
       <Failure text={work.error} />
       <div>
         <button type="button" className="button bad" onClick={() => work.run(decline)}>

@@ -188,8 +188,9 @@ function daysOf(messages: MessageEntry[], since: { count: number; order: number 
   const days: Day[] = []
   let last: MessageEntry | undefined
   for (const message of messages.filter((message, at) => !isRepeatedBy(message, messages[at + 1]))) {
-    const day = dayOf(message.atMs)
     let current = days.at(-1)
+    // The sender chooses the time, but the days only move forward.
+    const day = Math.max(dayOf(message.atMs), current?.day ?? 0)
     if (current?.day !== day) {
       current = { day, runs: [] }
       days.push(current)

@@ -5,11 +5,12 @@ import { isPicture, type MessageEntry, type Roost } from 'roost-client'
 import { excerpt } from '../excerpt'
 import { useAddress } from '../parts/address'
 import { useName } from '../parts/face'
-import { Tool } from '../parts/icon'
+import { Icon, Tool } from '../parts/icon'
 import { chatAddress, forwardAddress, goBack, goInstead } from '../place'
 import { isAbout, useMessage, useRoost, useStored } from '../roost'
 import { dayName, timeOf, words } from '../words'
 import { save, useContent } from './content'
+import { MessageText } from './links'
 
 /** How many messages of the chat are searched for pictures. */
 const SEARCHED_MAX = 2_000
@@ -23,7 +24,9 @@ const isShown = ({ content }: MessageEntry): boolean => content.is === 'file' &&
 /** The viewer has an address, so that the back button closes it. */
 export default function Viewer({ chat, order }: { chat: string; order: number }): ReactNode {
   const message = useMessage(chat, order)
-  return message && isShown(message) && <Gallery message={message} onClose={() => goBack(chatAddress(chat))} />
+  const isGone = message !== undefined && !isShown(message)
+  useEffect(() => void (isGone && goBack(chatAddress(chat))), [isGone, chat])
+  return message && !isGone && <Gallery message={message} onClose={() => goBack(chatAddress(chat))} />
 }
 
 function Gallery({ message, onClose }: { message: MessageEntry; onClose: () => void }): ReactNode {
@@ -94,7 +97,7 @@ function Shown({ message, onClose }: { message: MessageEntry; onClose: () => voi
       </header>
       <figure ref={figure} className={height > LONG_RATIO * width ? 'long' : undefined} tabIndex={0}>
         <img src={address ?? preview} alt={excerpt(content.text) || words.photo} />
-        {content.text && <figcaption dir="auto">{excerpt(content.text)}</figcaption>}
+        {content.text && <figcaption dir="auto"><MessageText key={order} text={content.text} /></figcaption>}
       </figure>
     </>
   )
@@ -109,7 +112,7 @@ function Small(props: { message: MessageEntry; label: string; isCurrent: boolean
   }, [isCurrent])
   return (
     <button ref={button} type="button" aria-label={label} aria-current={isCurrent || undefined} onClick={onPress}>
-      {preview && <img src={preview} alt="" />}
+      {preview ? <img src={preview} alt="" /> : <Icon name="photo" />}
     </button>
   )
 }

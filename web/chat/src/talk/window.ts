@@ -56,7 +56,8 @@ export function useWindow(chat: string, scroll: RefObject<HTMLElement | null>, a
   }
   const look = (): void => {
     const element = scroll.current
-    if (!element) return
+    // On a phone, a panel hides the conversation. It is then close to both of its ends.
+    if (!element?.clientHeight) return
     // The newest message is at 0, and older ones have negative positions.
     const fromEnd = -element.scrollTop
     setAtEnd(part.before === Infinity && fromEnd < NEAR / 4)

@@ -29,6 +29,7 @@ import {
   isGroup,
   isService,
   type GroupChange,
+  needsConsent,
   PRESENCE_HIDDEN,
   keep,
   KEYS,
@@ -168,6 +169,8 @@ class Arrival {
       if (!isGroup(id)) await updatePerson(rows, id, { isContact: true })
     } else {
       if (!isGroup(id) && !chat.lastFrom && !chat.hasWritten && (await this.#isStranger(id))) chat.isAsking = true
+      askIfUnknown(chat)
+      if (isService(envelope.from)) await updatePerson(rows, envelope.from, { hasSent: true })
       await this.#expireProfile(envelope.from)
       chat.unreadBytes = (chat.unread > 0 ? (chat.unreadBytes ?? 0) : 0) + (content.is === 'file' ? content.file.bytes : 0)
       chat.unread += 1
@@ -243,6 +246,7 @@ class Arrival {
     if (name) rows.put('people', { ...(await rows.get('people', group)), id: group, name, atMs: 0 })
     const isInvited = added.includes(account.user) && (chat.last === undefined || chat.hasLeft)
     if (isInvited && by !== account.user && (await this.#isStranger(by))) Object.assign(chat, { isAsking: true, addedBy: by })
+    if (!isInvited && by !== account.user) askIfUnknown(chat)
     chat.hasLeft = removed.includes(account.user) || (chat.hasLeft && !added.includes(account.user))
     const isSwitched = onlyAdminsPost !== Boolean(chat.onlyAdminsPost)
     const change: GroupChange = { by, added, removed, name: changedName(notice) }
@@ -261,6 +265,11 @@ class Arrival {
     const order = nextOrder(chat, this.nowMs)
     return { chat: chat.id, order, id: this.envelope.id, author, isMine: false, atMs: this.#atMs, content }
   }
+}
+
+/** The server does not know which groups a user has accepted, so a device that has not seen the user join asks again. */
+function askIfUnknown(chat: Chat): void {
+  if (needsConsent(chat.id) && chat.last === undefined) chat.isAsking ??= true
 }
 
 /** Makes a message the last one of its chat. */
@@ -316,6 +325,8 @@ async function readElsewhere(rows: Writer, { from, upTo }: ReadNotice): Promise<
     if (unread === chat.unread || (at && covers(mark, at))) break
     if (at && !isMine) unread += 1
   }
+  // Another device marks a group as read only after the user has accepted it.
+  if (isGroup(from)) chat.isAsking &&= false
   rows.put('chats', { ...chat, unread, isReadTo: covers(mark, chat.lastFrom.at) ? chat.lastFrom.order : chat.isReadTo })
   return from
 }

@@ -255,7 +255,9 @@ export interface Person {
   id: string
   name: string
   picture?: Uint8Array
-  /** Somebody else has the same name, apart from case, spacing and punctuation. */
+  /** A message of this service has arrived. */
+  hasSent?: boolean
+  /** A contact or service has the same name, apart from case, spacing and punctuation. */
   isNameShared?: boolean
   /** When it was asked for. */
   atMs: number
@@ -353,6 +355,9 @@ export const ROOST_CHAT = '~roost'
 
 /** The contact group of people from whom this user hides their presence. It is on the server, so that all devices respect it. */
 export const PRESENCE_HIDDEN = 'Presence hidden'
+
+/** Whether users must accept this group. The groups of an app are made by its backend. */
+export const needsConsent = (id: string): boolean => isGroup(id) && !id.startsWith('group.app.')
 
 export const isGroup = (id: string): boolean => id.startsWith('group.')
 
