@@ -106,18 +106,25 @@ await say(bobs, 'It is. Nothing gets lost here.');
 await shows(anns, 'Nothing gets lost');
 await named(anns, 'Bob');
 await named(bobs, 'Ann');
-// Ann adds Bob to her contacts, and Bob approves.
-async function agree(window) {
-  for (const button of ['converse-contact-approval-alert .btn-success', '.modal.show .converse-form [type="submit"]']) {
-    // In one step, because Converse may replace the button at any time.
-    const click = (button) => [document.querySelector(button)].some((found) => found && (found.click(), true));
-    await window.waitForFunction(click, { ...PATIENCE, polling: 100 }, button);
-  }
+// Finds and clicks in one step, because Converse may replace the button at any time.
+function press(window, button) {
+  const click = (button) => [document.querySelector(button)].some((found) => found && (found.click(), true));
+  return window.waitForFunction(click, { ...PATIENCE, polling: 100 }, button);
+}
+async function submitDialog(window) {
+  await press(window, '.modal.show .converse-form [type="submit"]');
+  // A dialog that is submitted while it fades in stays open, and would take the keyboard's input.
+  const close = () => {
+    document.querySelector('.modal.show [data-bs-dismiss="modal"], .modal.show .btn-secondary')?.click();
+    return !document.querySelector('.modal.show, .modal-backdrop');
+  };
+  await window.waitForFunction(close, { ...PATIENCE, polling: 100 });
 }
 const seesOnline = (window, phone) =>
   window.waitForSelector(`.open-chat[data-jid^="${phone}@"] .contact-name--online`, PATIENCE);
-await agree(anns);
-await agree(bobs);
+// They add each other as contacts. Both dialogs open first, because Ann's request removes Bob's button.
+for (const window of [anns, bobs]) await press(window, 'converse-contact-approval-alert .btn-success');
+for (const window of [anns, bobs]) await submitDialog(window);
 await seesOnline(anns, bob);
 await seesOnline(bobs, ann);
 await sendPhoto(anns);
