@@ -108,6 +108,7 @@ export async function addGroups(roost: Roost): Promise<void> {
   for (const group of joined) {
     const { onlyAdminsPost } = await roost.accounts.getGroup({ group })
     const { last, isAsking } = await roost.chat(group)
+    roost.refresh(group)
     const isUnknown = needsConsent(group) && last === undefined && isAsking === undefined
     await roost.change(group, { hasLeft: false, onlyAdminsPost, ...(isUnknown && { isAsking: true }) })
   }

@@ -141,7 +141,7 @@ export function Join({ group, code, name }: { group: string; code: string; name:
   const join = (): void =>
     work.run(async () => {
       await roost.accounts.joinGroup({ group, code })
-      await roost.change(group, { hasLeft: false, isAsking: false })
+      await roost.change(group, { hasLeft: false, isAsking: false, isArchived: false })
       goInstead(chatAddress(group))
     })
   return (

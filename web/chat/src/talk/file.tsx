@@ -154,7 +154,7 @@ function Ring({ done, label, onPress }: { done: number; label?: string; onPress?
 }
 
 /** A long name is cut off on the screen, so its extension is shown separately. */
-const extensionOf = (name: string): string | undefined => /\.([^.]+)$/.exec(name)?.[1]?.slice(0, 20).toUpperCase()
+const extensionOf = (name: string): string | undefined => /\.([^.\s]+)$/.exec(name)?.[1]?.slice(0, 20).toUpperCase()
 
 /** What stands on the tile of a file, such as PDF. */
 export function kindOf(name: string): ReactNode {

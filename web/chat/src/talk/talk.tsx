@@ -179,12 +179,18 @@ function Stranger({ chat, addedBy }: { chat: string; addedBy?: string }): ReactN
   const roost = useRoost()
   const work = useWork()
   // The chat stays a request, so that no read receipt is sent.
-  const decline = async (): Promise<void> => {
-    if (isGroup(chat)) await roost.accounts.changeGroup({ group: chat, remove: [roost.account?.user ?? ''] })
-    else await roost.setBlocked(chat, true)
-    await roost.markRead(chat)
-    await roost.change(chat, { isArchived: true })
-    goBack('#')
+  const dismiss = async (id: string): Promise<void> => {
+    if (isGroup(id)) await roost.accounts.changeGroup({ group: id, remove: [roost.account?.user ?? ''] })
+    else await roost.setBlocked(id, true)
+    await roost.markRead(id)
+    await roost.change(id, { isArchived: true })
+  }
+  const decline = (): Promise<void> => dismiss(chat).then(() => goBack('#'))
+  const blockAndLeave = async (user: string): Promise<void> => {
+    await roost.setBlocked(user, true)
+    const others = (await roost.chats()).filter((it) => it.id !== chat && it.isAsking && !it.hasLeft && it.addedBy === user)
+    for (const { id } of others) await dismiss(id)
+    await decline()
   }
   return (
     <div className="ask">
@@ -195,7 +201,7 @@ function Stranger({ chat, addedBy }: { chat: string; addedBy?: string }): ReactN
           {isGroup(chat) ? words.leave : words.block}
         </button>
         {addedBy && (
-          <button type="button" className="button bad" onClick={() => work.run(() => roost.setBlocked(addedBy, true).then(decline))}>
+          <button type="button" className="button bad" onClick={() => work.run(() => blockAndLeave(addedBy))}>
             {words.blockAndLeave}
           </button>
         )}

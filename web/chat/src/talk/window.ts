@@ -12,6 +12,8 @@ const PAGE = 60
 const SHOWN_MAX = 300
 /** The next ones are read when the person is this close to the end of the page, in pixels. */
 const NEAR = 800
+/** Within this many pixels of the end, the view follows new messages. Further up, a button leads there. */
+const AT_END = 32
 
 interface Part {
   limit: number
@@ -60,7 +62,7 @@ export function useWindow(chat: string, scroll: RefObject<HTMLElement | null>, a
     if (!element?.clientHeight) return
     // The newest message is at 0, and older ones have negative positions.
     const fromEnd = -element.scrollTop
-    setAtEnd(part.before === Infinity && fromEnd < NEAR / 4)
+    setAtEnd(part.before === Infinity && fromEnd < AT_END)
     if (element.scrollHeight - element.clientHeight - fromEnd < NEAR) older()
     if (fromEnd < NEAR) void newer()
   }
@@ -111,7 +113,7 @@ function useAnchor(scroll: RefObject<HTMLElement | null>, hasEnd: boolean): () =
   const keep = useCallback(() => {
     anchor.current = undefined
     const element = scroll.current
-    if (!element || (hasEnd && element.scrollTop > -8)) return
+    if (!element || (hasEnd && element.scrollTop > -AT_END)) return
     const { top, height } = element.getBoundingClientRect()
     const messages = [...element.querySelectorAll<HTMLElement>('[data-order]')]
     const middle = messages.find((message) => message.getBoundingClientRect().bottom > top + height / 2)
