@@ -103,9 +103,13 @@ export function useMessages(chat: string, limit: number, before: number): Messag
  * A group that is new to this device is a message request.
  */
 export async function addGroups(roost: Roost): Promise<void> {
+  // Read first, so that a group that the user joins meanwhile does not count as left.
+  const known = new Set((await roost.chats()).filter(({ id, hasLeft }) => isGroup(id) && !hasLeft).map(({ id }) => id))
   const joined = new Set((await roost.accounts.listGroups({})).groups.map(({ group }) => group))
-  for (const { id } of await roost.chats()) if (isGroup(id) && !joined.has(id)) await roost.change(id, { hasLeft: true })
+  for (const id of known) if (!joined.has(id)) await roost.change(id, { hasLeft: true })
   for (const group of joined) {
+    // The element logs in at every page load, and must not query each group every time.
+    if (IS_ELEMENT && known.has(group)) continue
     const { onlyAdminsPost } = await roost.accounts.getGroup({ group })
     const { last, isAsking } = await roost.chat(group)
     roost.refresh(group)

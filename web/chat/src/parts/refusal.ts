@@ -1,7 +1,7 @@
 import { Code, isStoreFull, Refusal, SignedOut } from 'roost-client'
 import { words } from '../words'
 
-/** What an error of the server or the store means, in words for people. */
+/** Returns the user-facing message for an error of the server or the store. */
 export function reasonOf(error: unknown): string {
   if (error instanceof Refusal) return wordsOf(error.code)
   if (error instanceof SignedOut) return words.signedOut

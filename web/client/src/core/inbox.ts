@@ -169,7 +169,7 @@ class Arrival {
       if (!isGroup(id)) await updatePerson(rows, id, { isContact: true })
     } else {
       if (!isGroup(id) && !chat.lastFrom && !chat.hasWritten && (await this.#isStranger(id))) chat.isAsking = true
-      askIfUnknown(chat)
+      requireConsent(chat)
       if (isService(envelope.from)) await updatePerson(rows, envelope.from, { hasSent: true })
       await this.#expireProfile(envelope.from)
       chat.unreadBytes = (chat.unread > 0 ? (chat.unreadBytes ?? 0) : 0) + (content.is === 'file' ? content.file.bytes : 0)
@@ -246,7 +246,7 @@ class Arrival {
     if (name) rows.put('people', { ...(await rows.get('people', group)), id: group, name, atMs: 0 })
     const isInvited = added.includes(account.user) && (chat.last === undefined || chat.hasLeft)
     if (isInvited && by !== account.user && (await this.#isStranger(by))) Object.assign(chat, { isAsking: true, addedBy: by })
-    if (!isInvited && by !== account.user) askIfUnknown(chat)
+    if (!isInvited && by !== account.user) requireConsent(chat)
     chat.hasLeft = removed.includes(account.user) || (chat.hasLeft && !added.includes(account.user))
     const isSwitched = onlyAdminsPost !== Boolean(chat.onlyAdminsPost)
     const change: GroupChange = { by, added, removed, name: changedName(notice) }
@@ -268,7 +268,7 @@ class Arrival {
 }
 
 /** The server does not know which groups a user has accepted, so a device that has not seen the user join asks again. */
-function askIfUnknown(chat: Chat): void {
+function requireConsent(chat: Chat): void {
   if (needsConsent(chat.id) && chat.last === undefined) chat.isAsking ??= true
 }
 
