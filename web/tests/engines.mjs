@@ -250,14 +250,45 @@ async function scrollFromUnread() {
   }
 }
 
+async function newMessagesWhileScrolledUp() {
+  const scrollTo = (top) => ann.run((top) => document.querySelector('.scroll').scrollTo(0, top), top)
+  await inPage(() => (document.querySelector('.to-end button')?.click(), !document.querySelector('.to-end')))
+  await scrollTo(-100)
+  await shows('.to-end')
+  await bob.send(ANN, 'Out of sight')
+  await inPage(() => document.querySelector('.to-end .count')?.innerText.startsWith('1'))
+  await until('the second tick', async () => (await bobHas('Out of sight')).sent.is === 'delivered')
+  await shoot('unread-below')
+
+  // The tab gets the focus before it becomes visible.
+  await ann.run(() => void Object.defineProperty(document, 'hidden', { value: true, configurable: true }))
+  await press('Go to the newest message')
+  await inPage(() => !document.querySelector('.to-end'))
+  await ann.run(() => {
+    document.hasFocus = () => true
+    dispatchEvent(new Event('focus'))
+    delete document.hidden
+    document.dispatchEvent(new Event('visibilitychange'))
+  })
+  await until('the read receipt', async () => (await bobHas('Out of sight')).sent.is === 'read')
+
+  await bob.send(ANN, `${'Long story. '.repeat(400)}The needle`)
+  await sees('Read more')
+  await fill('input[type=search]', 'needle')
+  await shows('.chats mark')
+  await ann.run(() => document.querySelector('.chats mark').click())
+  await inPage(() => document.querySelector('li[aria-current] .bubble')?.textContent.includes('The needle'))
+  await fill('input[type=search]', '')
+}
+
 /** WebKit keeps a page that was left in its back/forward cache, with its open transactions. */
 async function leaveAndReturn() {
   for (let round = 0; round < 3; round++) {
     await go(`#chat/${BOB}`)
     await fill('textarea', `Draft ${round}`)
     await ann.goto(new URL('/health', url).href)
-    await ann.goto(url)
-    await shows('.chats .chat')
+    await ann.goto(`${url}#chat/${BOB}`)
+    await inPage((draft) => document.querySelector('textarea')?.value === draft, `Draft ${round}`)
   }
 }
 
@@ -308,7 +339,7 @@ async function signInAgain() {
 }
 
 try {
-  for (const step of [signUp, groupOfStranger, textsAndPictures, hostileContent, layout, viewer, deletion, renameBlockAndArchive, signInAgain, scrollFromUnread, leaveAndReturn]) await step()
+  for (const step of [signUp, groupOfStranger, textsAndPictures, hostileContent, layout, viewer, deletion, renameBlockAndArchive, signInAgain, scrollFromUnread, newMessagesWhileScrolledUp, leaveAndReturn]) await step()
 } catch (error) {
   console.error(error, await ann.run(() => document.body.innerText).catch(String))
   process.exitCode = 1

@@ -108,7 +108,8 @@ export class People {
   }
 }
 
-async function markSharedNames(rows: Writer): Promise<void> {
+/** Sets `isNameShared` on everyone whose name is also that of another contact or service. */
+export async function markSharedNames(rows: Writer): Promise<void> {
   const keyOf = ({ id, name }: Person): string => (name || (isService(id) ? id : '')).normalize('NFKD').toLowerCase().replace(/[^\p{L}\p{N}]/gu, '')
   const people = (await rows.scan('people')).filter((person) => !isGroup(person.id) && keyOf(person))
   // A stranger must not be able to cast doubt on a contact.

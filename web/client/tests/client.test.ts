@@ -334,6 +334,7 @@ test('a sender can neither backdate a chat nor react with a text', async (test, 
   await say(2n, { sentAtMs: 1_000n })
   await say(3n, { about, body: Buffer.from('👍🏽') })
   await say(4n, { about, body: Buffer.from('Pay me') })
+  await say(5n, { about, body: Buffer.from('🇵\u200d🇦\u200d🇾') })
   assert.equal((await roost.chat(BOB)).atMs, 2_000)
   assert.deepEqual((await roost.messages(BOB, 2))[0]?.reactions, { [BOB]: '👍🏽' })
 })

@@ -280,3 +280,12 @@ test('a group is a message request on a device that has not seen the user join',
   await receive(1, text('one', { group: GROUP }), text('two', { group: 'group.app.team' }))
   assert.deepEqual([(await chatRow(GROUP))?.isAsking, (await chatRow('group.app.team'))?.isAsking], [true, undefined])
 })
+
+test('a declined group is no request after a contact has added the user again', async () => {
+  const change = (value: object) => notice({ case: 'groupChanged', value: { group: GROUP, ...value } })
+  await store.write(async (rows) => rows.put('people', { id: BOB, name: 'Bob', atMs: 0, isContact: true }))
+  await receive(1, change({ by: '+4915100000666', added: [ANN] }), change({ by: ANN, removed: [ANN] }))
+  assert.equal((await chatRow(GROUP))?.isAsking, true)
+  await receive(3, change({ by: BOB, added: [ANN] }))
+  assert.equal((await chatRow(GROUP))?.isAsking, false)
+})

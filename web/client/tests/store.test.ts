@@ -7,6 +7,7 @@ import { after, test } from 'node:test'
 import 'fake-indexeddb/auto'
 import type { Message, Store } from '../src/core/store.js'
 import { openIndexedDb } from '../src/indexeddb.js'
+import { markSharedNames } from '../src/people.js'
 import { openSqlite } from '../src/sqlite.js'
 
 const directory = await mkdtemp(join(tmpdir(), 'roost-store-'))
@@ -29,6 +30,19 @@ const stores: Record<string, (name: string) => Promise<Store>> = {
   IndexedDB: (name) => openIndexedDb(name),
   SQLite: async (name) => openSqlite(join(directory, name)),
 }
+
+test('only a contact or a service makes a name ambiguous', async () => {
+  const store = await openIndexedDb('names')
+  const people = await store.write(async (rows) => {
+    rows.put('people', { id: '+1', name: 'Anna', atMs: 0, isContact: true })
+    rows.put('people', { id: '+2', name: 'anna', atMs: 0 })
+    rows.put('people', { id: '+3', name: 'Tom', atMs: 0, isContact: true })
+    rows.put('people', { id: '+4', name: 'T.o.m', atMs: 0, isContact: true })
+    await markSharedNames(rows)
+    return rows.scan('people')
+  })
+  assert.deepEqual(people.filter((it) => it.isNameShared).map(({ id }) => id), ['+2', '+3', '+4'])
+})
 
 for (const [kind, open] of Object.entries(stores)) {
   test(`${kind}: rows are found by their keys, in order`, async () => {

@@ -90,7 +90,7 @@ function Entry({ chat, isCurrent, typing }: { chat: ChatEntry; isCurrent: boolea
               </>
             ) : (
               <>
-                {chat.isAsking && isGroup(id) && <span className="now">{words.request}{lastMessage && ': '}</span>}
+                {chat.isAsking && !chat.hasLeft && isGroup(id) && <span className="now">{words.request}{lastMessage && ': '}</span>}
                 {lastMessage && <Preview message={lastMessage} />}
               </>
             )}
@@ -102,7 +102,7 @@ function Entry({ chat, isCurrent, typing }: { chat: ChatEntry; isCurrent: boolea
   )
 }
 
-function Unread({ count, isMuted }: { count: number; isMuted?: boolean }): ReactNode {
+export function Unread({ count, isMuted }: { count: number; isMuted?: boolean }): ReactNode {
   return (
     <span className={isMuted ? 'count quiet' : 'count'}>
       <span aria-hidden="true">{count}</span>

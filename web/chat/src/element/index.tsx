@@ -8,6 +8,7 @@ import { createRoot, type Root } from 'react-dom/client'
 import { Code, type Refusal, roostId } from 'roost-client'
 import { chatAddress, go } from '../place'
 import { language, words } from '../words'
+import { clearPendingDrafts } from '../talk/draft'
 import { Login, openDevice, userIn } from './login'
 import type { RoostChatElement } from './roost-chat'
 
@@ -61,6 +62,7 @@ class RoostChat extends HTMLElement implements RoostChatElement {
     const user = userIn(this.getAttribute('token'))
     if (!user) return
     const roost = await openDevice(user, this.#nodes())
+    clearPendingDrafts(roost.account?.user)
     await roost.signOut().finally(() => roost.close())
   }
 

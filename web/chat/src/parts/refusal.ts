@@ -1,8 +1,9 @@
 import { Code, isStoreFull, Refusal, SignedOut } from 'roost-client'
-import { words } from '../words'
+import { relativeTime, words } from '../words'
 
 /** Returns the user-facing message for an error of the server or the store. */
 export function reasonOf(error: unknown): string {
+  if (error instanceof Refusal && error.code === Code.TOO_MANY_REQUESTS && error.retryAfterMs > 0) return words.retryIn(relativeTime(error.retryAfterMs))
   if (error instanceof Refusal) return wordsOf(error.code)
   if (error instanceof SignedOut) return words.signedOut
   if (isStoreFull(error)) return words.storageFull

@@ -7,9 +7,11 @@ import { Icon } from '../parts/icon'
 import { Failure, Field, Question, Room, useWork } from '../parts/room'
 import { roomAddress } from '../place'
 import { useConnection, useRoost, useStored } from '../roost'
+import { clearPendingDrafts } from '../talk/draft'
 import { words } from '../words'
 
 async function signOut(roost: Roost): Promise<void> {
+  clearPendingDrafts(roost.account?.user)
   await roost.signOut()
   await forgetNotifications()
   history.replaceState(null, '', location.pathname)

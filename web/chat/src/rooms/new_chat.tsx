@@ -1,7 +1,7 @@
 /** Finds people by name or number, and makes groups. */
 
 import { type FormEvent, type ReactNode, useEffect, useState } from 'react'
-import type { ChatEntry } from 'roost-client'
+import { type ChatEntry, Code } from 'roost-client'
 import { Invite } from '../chats/chats'
 import { texts } from '../element/texts'
 import { isPerson, isTrusted, nameOf, spaced } from '../names'
@@ -15,13 +15,19 @@ import { words } from '../words'
 const DIGITS_MIN = 7
 const PAUSE_MS = 400
 
+/** A link can open a chat with any id. The server then rejects the first message. */
+function isExistingUser({ id, lastMessage }: ChatEntry): boolean {
+  const sent = lastMessage?.sent
+  return isPerson(id) && !(sent?.is === 'refused' && [Code.NOT_FOUND, Code.INVALID].includes(sent.code))
+}
+
 export function NewChat(): ReactNode {
   const roost = useRoost()
   const [term, setTerm] = useState('')
   const [found, setFound] = useState<{ phone: string; user?: string }>()
   const work = useWork()
   const chats = useChats() ?? []
-  const known = chats.filter((chat) => isPerson(chat.id) && matches(chat, term.trim()))
+  const known = chats.filter((chat) => isExistingUser(chat) && matches(chat, term.trim()))
   const phone = term.trim()
   const isNumber = !IS_ELEMENT && /^[\s\d+()/.-]+$/.test(term) && phone.replace(/\D/g, '').length >= DIGITS_MIN
   useEffect(() => {
@@ -76,7 +82,7 @@ export function People(props: { chosen: string[]; without?: string[]; onChange: 
   const { chosen, without = [], onChange } = props
   const chats = useChats() ?? []
   const me = useRoost().account?.user
-  const people = chats.filter(({ id }) => isPerson(id) && id !== me && !without.includes(id))
+  const people = chats.filter((chat) => isExistingUser(chat) && chat.id !== me && !without.includes(chat.id))
   return <Choice chats={people} chosen={chosen} onChange={onChange} />
 }
 

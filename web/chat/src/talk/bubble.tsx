@@ -62,7 +62,7 @@ export function Bubble(props: {
       <div className={kind.filter(Boolean).join(' ')}>
         {hasAuthor && <By id={message.author} />}
         {reply && <Quote chat={message.chat} reply={reply} />}
-        <Body message={message} isLate={waits}>
+        <Body message={message} isLate={waits} isExpanded={isWanted}>
           <span className="meta">
             {message.isEdited && !isGone && words.edited} <time>{timeOf(message.atMs)}</time>
             {!isLeaving && <Tick sent={sent} />}
@@ -126,13 +126,14 @@ function Quote({ chat, reply }: { chat: string; reply: NonNullable<MessageEntry[
   )
 }
 
-function Body({ message, isLate, children }: { message: MessageEntry; isLate: boolean; children: ReactNode }): ReactNode {
+function Body(props: { message: MessageEntry; isLate: boolean; isExpanded: boolean; children: ReactNode }): ReactNode {
+  const { message, isLate, isExpanded, children } = props
   const { content } = message
   switch (content.is) {
     case 'text':
       return (
         <p dir="auto">
-          <MessageText text={content.text} />
+          <MessageText text={content.text} isExpanded={isExpanded} />
           {children}
         </p>
       )

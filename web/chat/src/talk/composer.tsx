@@ -1,6 +1,6 @@
 /** The field to write in. A draft is kept in the store, so that it is there after a reload. */
 
-import { type ClipboardEvent, type FormEvent, type KeyboardEvent, type ReactNode, useCallback, useEffect, useLayoutEffect, useRef, useState } from 'react'
+import { type ClipboardEvent, type FormEvent, type KeyboardEvent, type ReactNode, useEffect, useLayoutEffect, useRef, useState } from 'react'
 import { flushSync } from 'react-dom'
 import { type ChatEntry, isStoreFull, type Roost, textOf } from 'roost-client'
 import { previewText } from '../excerpt'
@@ -11,11 +11,11 @@ import { Failure } from '../parts/room'
 import { useRoost } from '../roost'
 import { words } from '../words'
 import { type Attached, type AttachedFiles, Shelf } from './attached'
+import { useDraft } from './draft'
 import { EmojiButton } from './emoji'
 import type { Task } from './task'
 
-/** How long after the last letter a draft is stored, and others are told that the person has stopped writing. */
-const PAUSE_MS = 500
+/** Time after the last keystroke at which the typing notification ends. */
 const STOPS_MS = 5_000
 
 /** What the person has sent with one press. */
@@ -34,12 +34,12 @@ export function Composer(props: {
 }): ReactNode {
   const { chat, name, attached, task, onDone } = props
   const roost = useRoost()
-  const [text, setText] = useState(task?.is === 'edit' ? textOf(task.message.content) : (chat.draft ?? ''))
+  const [draft, keepDraft] = useDraft(chat)
+  const [text, setText] = useState(task?.is === 'edit' ? textOf(task.message.content) : draft)
   const [error, setError] = useState('')
   const field = useRef<HTMLTextAreaElement>(null)
   // A text leaves the field when it is stored, so that it is always in one of the two places. People may write and send on meanwhile.
   const storing = useRef<Written[]>([])
-  const keepDraft = useDraft(chat.id)
   const tellTyping = useTellTyping(chat.id)
   const isMouse = !matchMedia('(pointer: coarse)').matches
 
@@ -159,29 +159,6 @@ async function store(roost: Roost, chat: string, { text, files, task }: Written,
     const replyTo = file === files[0] ? task?.message : undefined
     await roost.send(chat, { is: 'file', ...(await file.ready), name: file.name, text: caption, replyTo })
     onStored([file])
-  }
-}
-
-/** Returns the function that notes a draft. It is stored after a pause, or when the person leaves. `undefined`: there is nothing to store. */
-function useDraft(chat: string): (text: string | undefined) => void {
-  const roost = useRoost()
-  const noted = useRef<string>(undefined)
-  const timer = useRef<ReturnType<typeof setTimeout>>(undefined)
-  const store = useCallback(() => {
-    if (noted.current !== undefined) void roost.change(chat, { draft: noted.current || undefined })
-    noted.current = undefined
-  }, [roost, chat])
-  useEffect(() => {
-    document.addEventListener('visibilitychange', store)
-    return () => {
-      document.removeEventListener('visibilitychange', store)
-      store()
-    }
-  }, [store])
-  return (text) => {
-    noted.current = text
-    clearTimeout(timer.current)
-    timer.current = setTimeout(store, PAUSE_MS)
   }
 }
 

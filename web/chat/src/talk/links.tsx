@@ -9,15 +9,19 @@ const FIRST_LENGTH = 1_500
 /** A link has no invisible characters, which could reorder or hide a part of it. */
 const LINK = /(https?:\/\/[^\s<>"\p{C}]+)/u
 
-/** The text of a message, with its links. */
-export function MessageText({ text }: { text: string }): ReactNode {
+/** The layout of a run of combining marks takes quadratic time. */
+const STACKED_MARKS = /\p{M}{8}/u
+
+/** The text of a message, with its links. `isExpanded` shows all of it, if that is safe. */
+export function MessageText({ text, isExpanded }: { text: string; isExpanded?: boolean }): ReactNode {
   const [length, setLength] = useState(FIRST_LENGTH)
-  if (text.length <= length) return linked(text)
+  if (text.length <= length || (isExpanded && !STACKED_MARKS.test(text))) return linked(text)
   // A link that is cut off would lead elsewhere.
-  const start = excerpt(text, length).replace(/https?:\/\/\S*$/, '…')
+  const [start = '', cutLink = ''] = excerpt(text, length).split(/(https?:\/\/\S*)$/)
   return (
     <>
-      {linked(start)}{' '}
+      {linked(start)}
+      {cutLink}{' '}
       <button type="button" className="as-link" onClick={({ currentTarget }) => keepingTop(currentTarget.parentElement, () => setLength(4 * length))}>
         {words.readMore}
       </button>

@@ -1,16 +1,15 @@
 /** One chat: its messages, and the field to write in. */
 
-import { type DragEvent, type ReactNode, use, useEffect, useState } from 'react'
+import { type DragEvent, type ReactNode, useEffect, useState } from 'react'
 import { type ChatEntry, GroupRole, isGroup, isService, type Roost, ROOST_CHAT } from 'roost-client'
 import { Notes } from '../chats/notes'
 import { isOfficial, isTrusted, nameOf, shortNameOf, spaced } from '../names'
-import { closeNotifications } from '../notices'
 import { Face } from '../parts/face'
 import { Back, Icon, Tool } from '../parts/icon'
 import { Failure, useWork } from '../parts/room'
 import { aboutAddress, go, goBack } from '../place'
 import { useSeen } from '../presence'
-import { isAbout, OnScreen, setBlocked, useChat, useConnection, useMembers, useRoost, useStored } from '../roost'
+import { isAbout, setBlocked, useChat, useConnection, useMembers, useRoost, useStored } from '../roost'
 import { words } from '../words'
 import { type AttachedFiles, useAttached } from './attached'
 import { Composer } from './composer'
@@ -40,7 +39,6 @@ export function Talk({ chat, at, typing }: { chat: string; at?: number; typing?:
     const timer = setInterval(() => document.hidden || roost.refresh(chat), REFRESH_EVERY_MS)
     return () => clearInterval(timer)
   }, [roost, chat])
-  useReading(entry)
   const name = nameOf(chat, entry?.person)
   const short = shortNameOf(chat, entry?.person)
   const attached = useAttached(chat)
@@ -128,24 +126,6 @@ function useDrop({ add }: AttachedFiles, canWrite: boolean): { isOver: boolean; 
     }),
   }
   return { isOver: depth > 0, events }
-}
-
-/** Marks the chat as read while people can see it. */
-function useReading(entry: ChatEntry | undefined): void {
-  const roost = useRoost()
-  const chat = entry?.id
-  const isUnread = entry !== undefined && entry.unread > 0 && !entry.isAsking && (!IS_ELEMENT || use(OnScreen))
-  useEffect(() => {
-    if (!chat || !isUnread) return
-    const read = (): void => {
-      if (document.hidden || !document.hasFocus()) return
-      void roost.markRead(chat)
-      void closeNotifications(chat)
-    }
-    read()
-    addEventListener('focus', read)
-    return () => removeEventListener('focus', read)
-  }, [roost, chat, isUnread])
 }
 
 /** The line below the name: whether the person is there, or the number, or the members of a group. */

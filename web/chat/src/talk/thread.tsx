@@ -4,6 +4,7 @@
 
 import { type ReactNode, useEffect, useRef, useState } from 'react'
 import { type ChatEntry, isGroup, type MessageEntry, ROOST_CHAT } from 'roost-client'
+import { Unread } from '../chats/chats'
 import { previewText } from '../excerpt'
 import { arrows } from '../parts/arrows'
 import { Face, useName } from '../parts/face'
@@ -12,6 +13,7 @@ import { useChat } from '../roost'
 import { dayName, dayOf, words } from '../words'
 import { Bubble } from './bubble'
 import { isEvent, isRepeatedBy, useEventText } from './event'
+import { useReadReceipts } from './read_receipts'
 import type { Task } from './task'
 import { useWindow } from './window'
 
@@ -44,6 +46,7 @@ export function Thread(props: {
   const { chat, name, since, isTyping, at, onTask } = props
   const scroll = useRef<HTMLDivElement>(null)
   const { messages, hasOlder, isAtEnd, goToEnd, onScroll } = useWindow(chat.id, scroll, at ?? (since.count > 0 ? since.order : undefined))
+  useReadReceipts(chat, scroll, isAtEnd)
   // A message that the person has just written is shown.
   const written = chat.lastMessage?.isMine ? chat.last : undefined
   const before = useRef(written)
@@ -60,6 +63,7 @@ export function Thread(props: {
         {!isAtEnd && (
           <div className="to-end">
             <Tool icon="next" label={words.toNewest} onPress={goToEnd} />
+            {chat.unread > 0 && <Unread count={chat.unread} />}
           </div>
         )}
         {messages && !hasOlder && !(IS_ELEMENT && chat.id === ROOST_CHAT) && <p className="hint">{chat.id === ROOST_CHAT ? words.roostChatHint : words.notEncrypted}</p>}

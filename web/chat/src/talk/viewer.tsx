@@ -40,7 +40,12 @@ function Gallery({ message, onClose }: { message: MessageEntry; onClose: () => v
   const pictures = found?.some(({ order }) => order === message.order) ? found : [message]
   const at = Math.max(0, pictures.findIndex((picture) => picture.order === order))
   const shown = pictures[at] ?? message
-  useEffect(() => dialog.current?.showModal(), [])
+  useEffect(() => {
+    // A dialog restores the focus when it closes, but not when Back removes it.
+    const opener = (dialog.current?.getRootNode() as Document | ShadowRoot | undefined)?.activeElement
+    dialog.current?.showModal()
+    return () => (opener as HTMLElement | null | undefined)?.focus({ preventScroll: true })
+  }, [])
   const step = (by: number): void => {
     const next = pictures[at + by]
     if (next) setOrder(next.order)

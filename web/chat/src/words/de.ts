@@ -301,5 +301,6 @@ export const de: Words = {
     QUEUE_FULL: 'deine Dateien brauchen zu viel Platz auf diesem Server',
     FORBIDDEN: 'das darfst du hier nicht',
   },
+  retryIn: (delay: string) => `Zu viele Versuche. Versuche es ${delay} noch einmal.`,
   refusedOtherwise: 'der Server hat sie abgelehnt',
 }

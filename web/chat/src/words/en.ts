@@ -306,6 +306,7 @@ export const en = {
     QUEUE_FULL: 'your files take too much room on this server',
     FORBIDDEN: 'you may not do this here',
   } as Record<string, string>,
+  retryIn: (delay: string) => `Too many attempts. Try again ${delay}.`,
   refusedOtherwise: 'the server refused it',
 }
 

@@ -77,3 +77,9 @@ function amount(bytes: number, unit: 0 | 1 | 2): string {
   const maximumFractionDigits = value < 10 && unit > 0 ? 1 : 0
   return new Intl.NumberFormat(language, { style: 'unit', unit: UNITS[unit], maximumFractionDigits }).format(Math.max(1, value))
 }
+
+/** Formats a delay as "in 5 minutes", rounded up. */
+export function relativeTime(ms: number): string {
+  const [unit, unitMs] = ms <= 90_000 ? (['second', 1_000] as const) : ms <= 5_400_000 ? (['minute', 60_000] as const) : (['hour', 3_600_000] as const)
+  return new Intl.RelativeTimeFormat(language).format(Math.ceil(ms / unitMs), unit)
+}

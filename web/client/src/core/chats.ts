@@ -9,7 +9,7 @@ const PAGE_MESSAGES = 100
 /** The longest emoji has 15 code units. A longer reaction is ignored. */
 const EMOJI_LENGTH_MAX = 32
 /** Pictographs, keycaps, flags and their modifiers (Unicode TS #51). A reaction shows no author, so it must not be a text. */
-const EMOJI = /^(?:[\d#*]\ufe0f?\u20e3|[\p{Extended_Pictographic}\p{Regional_Indicator}\p{Emoji_Modifier}\u200d\ufe0f\u{e0020}-\u{e007f}])*$/u
+const EMOJI = /^\p{Regional_Indicator}{2}$|^(?:[\d#*]\ufe0f?\u20e3|[\p{Extended_Pictographic}\p{Emoji_Modifier}\u200d\ufe0f\u{e0020}-\u{e007f}])*$/u
 
 /** The chat with a person or group, as it is or new. */
 export async function chatOf(rows: Reader, id: string, nowMs: number): Promise<Chat> {

@@ -245,7 +245,11 @@ class Arrival {
     // The picture is asked for again.
     if (name) rows.put('people', { ...(await rows.get('people', group)), id: group, name, atMs: 0 })
     const isInvited = added.includes(account.user) && (chat.last === undefined || chat.hasLeft)
-    if (isInvited && by !== account.user && (await this.#isStranger(by))) Object.assign(chat, { isAsking: true, addedBy: by })
+    if (isInvited && by !== account.user) {
+      if (await this.#isStranger(by)) Object.assign(chat, { isAsking: true, addedBy: by })
+      // A contact has added the user to a group whose request they had declined.
+      else if (chat.hasLeft) Object.assign(chat, { isAsking: false, isArchived: false, addedBy: undefined })
+    }
     if (!isInvited && by !== account.user) requireConsent(chat)
     chat.hasLeft = removed.includes(account.user) || (chat.hasLeft && !added.includes(account.user))
     const isSwitched = onlyAdminsPost !== Boolean(chat.onlyAdminsPost)
