@@ -1,16 +1,17 @@
 //! The load generator, which measures Roost from outside.
 //!
-//! `bench run` is the coordinator. For each row ([`rows`], as [`plan`] says) it starts an empty cluster of real node
-//! processes ([`roost`]), has generator processes ([`fleet`], [`load`]) load it, and reads the operating system's
-//! counters for the nodes ([`window`], [`procfs`]). [`flame`] shows which functions use the resources. [`rivals`] are
+//! `bench run` is the coordinator. For each row ([`scenarios`], as [`plan`] says) it starts an empty cluster of real node
+//! processes ([`roost`]), has generator processes ([`generators`], [`load`]) load it, and reads the operating system's
+//! counters for the nodes ([`window`], [`procfs`]). [`flame_graph`] shows which functions use the resources. [`baselines`] are
 //! other systems under the same loads, each through its own protocol ([`wire`]). The results ([`measurements`]) are
 //! medians, kept together with the value of each run; [`report`] shows them, and [`tables`] writes them into the documents.
 //!
 //! The program never links the node, and uses the machine for nothing else meanwhile. Its own processor time is among
 //! the figures, because it shares the machine with the system that it measures.
 
-mod flame;
-mod fleet;
+mod baselines;
+mod flame_graph;
+mod generators;
 mod latency;
 mod load;
 mod measurements;
@@ -18,9 +19,8 @@ mod plan;
 mod procfs;
 mod progress;
 mod report;
-mod rivals;
 mod roost;
-mod rows;
+mod scenarios;
 mod tables;
 mod target;
 mod users;
@@ -32,14 +32,13 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Result, bail};
+use baselines::Rival;
 use clap::{Parser, Subcommand};
+use measurements::{ROOST, ROOST_TLS, Run};
+use plan::{Plan, Row};
 use roost_client::wire::provider;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
-
-use measurements::{ROOST, ROOST_TLS, Run};
-use plan::{Plan, Row};
-use rivals::Rival;
 
 #[derive(Parser)]
 #[command(name = "bench", about = "Measures Roost under load")]
@@ -166,7 +165,7 @@ async fn measure(row: Row, args: &RunArgs) -> Result<()> {
         for ((name, rival), runs_so_far) in systems.iter().zip(&mut measured) {
             runs_so_far.push(match rival {
                 Some(rival) => rival.run(row, plan).await?,
-                None => rows::run(row, plan).await?,
+                None => scenarios::run(row, plan).await?,
             });
             let measured = measurements::summarise(row.name(), name, runs_so_far);
             if turn == runs {

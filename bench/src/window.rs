@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
-use crate::fleet::Fleet;
+use crate::generators::Fleet;
 use crate::latency::Latencies;
 use crate::load::{Load, Order, Outcome};
 use crate::measurements::Run;

@@ -23,7 +23,7 @@ use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
 
-use crate::lab::{Servers, until};
+use crate::test_cluster::{Servers, until};
 
 /// Time-out of one call. A node tries for 10 s to reach the leader of a shard.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);

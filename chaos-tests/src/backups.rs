@@ -7,7 +7,7 @@ use anyhow::Result;
 use roost_local::Node;
 
 use crate::cli::{self, Cli, Output};
-use crate::lab::Lab;
+use crate::test_cluster::Lab;
 
 /// A repository for backups, with its key.
 #[derive(Clone, Debug)]

@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
-use crate::lab::{binary, within};
+use crate::test_cluster::{binary, within};
 
 /// Limit for a call that has no other limit.
 const CALL_LIMIT: Duration = Duration::from_secs(60);

@@ -9,8 +9,8 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use roost_proto::accounts::accounts_client::AccountsClient;
-use roost_proto::accounts::{
+use roost_api::accounts::accounts_client::AccountsClient;
+use roost_api::accounts::{
     AddPasswordDeviceRequest, ChangeGroupRequest, CreateGroupInviteRequest, CreateGroupRequest,
     CreateLinkCodeRequest, DeleteAccountRequest, DeviceList, FindContactsRequest, FoundContact,
     GetGroupRequest, GetGroupTicksRequest, GetProfileRequest, Group, GroupTicks, JoinGroupRequest,
@@ -19,13 +19,13 @@ use roost_proto::accounts::{
     RenameDeviceRequest, RequestPinRequest, SetBlockedRequest, SetContactRequest,
     SetPushTargetRequest, SetRegistrationLockRequest, SubscribeRequest, VerifyPinRequest,
 };
-use roost_proto::v1::{Contact, Subscription};
+use roost_api::v1::{Contact, Subscription};
 use tonic::transport::Channel;
 use uuid::Uuid;
 
-use crate::calls::Calls;
 use crate::credentials::{Credentials, NewDevice};
 use crate::error::Error;
+use crate::rpc::Calls;
 use crate::tls::Trust;
 
 type Stub = AccountsClient<Channel>;

@@ -1,6 +1,6 @@
 //! The cumulative acknowledgement. One is in flight at a time; the newest requested cursor follows, until it is committed.
 
-use roost_proto::v1;
+use roost_api::v1;
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 use tokio::time::Instant;
 

@@ -7,17 +7,17 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
-use roost_proto::v1::{ClientFrame, Presence, ServerFrame, Signal, Status, signal};
+use roost_api::v1::{ClientFrame, Presence, ServerFrame, Signal, Status, signal};
 use tokio::sync::{AcquireError, Semaphore, broadcast, mpsc, oneshot, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use uuid::Uuid;
 
 use crate::acks::Wanted;
-use crate::bounds::Bound;
 use crate::clock::Moment;
 use crate::connection::Connection;
 use crate::driver::{Caller, Command, Driver, Standing, Way};
 use crate::error::{Error, Trouble};
+use crate::limits::Bound;
 use crate::message::{Answer, Cursor, Event, Incoming, Outgoing, Receipt, Source};
 use crate::options::{Options, SendOptions};
 use crate::servers::Servers;

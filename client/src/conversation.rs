@@ -7,14 +7,14 @@
 
 use std::collections::{HashSet, VecDeque};
 
-use roost_proto::v1::{self, Code, Status};
+use roost_api::v1::{self, Code, Status};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::backoff::Backoff;
-use crate::bounds::Permit;
 use crate::clock::ServerClock;
 use crate::error::{Error, Refusal};
+use crate::limits::Permit;
 use crate::message::{Answer, Outgoing};
 
 pub(crate) type Reply = oneshot::Sender<Result<Answer, Error>>;

@@ -5,23 +5,23 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
-use roost_proto::v1::{self, ClientFrame, Status};
+use roost_api::v1::{self, ClientFrame, Status};
 use tokio::sync::{OwnedSemaphorePermit, broadcast, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::acks::{self, Wanted};
 use crate::backoff::Backoff;
-use crate::bounds::Permit;
 use crate::clock::Sleep;
 use crate::connection::{Connection, Failure, of_goodbye, of_status};
 use crate::error::{Error, Trouble};
+use crate::limits::Permit;
 use crate::message::{Answer, Cursor, Event, Incoming, Outgoing, Receipt, Source};
 use crate::options::Options;
 use crate::servers::Servers;
 use crate::state::{Effect, State};
 use crate::tls::Authorities;
-use crate::{conversation, reads, ticks};
+use crate::{conversation, read_marks, receipts};
 
 /// Time for the last frames to be sent when the client closes.
 const FAREWELL: Duration = Duration::from_millis(500);
@@ -30,8 +30,8 @@ const FAREWELL: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(crate) enum Command {
     Send(Outgoing, conversation::Reply, Permit),
-    Read(Source, Cursor, reads::Reply, Permit),
-    WaitStatus(Answer, Status, ticks::Reply, Permit),
+    Read(Source, Cursor, read_marks::Reply, Permit),
+    WaitStatus(Answer, Status, receipts::Reply, Permit),
     WaitAcked(Cursor, acks::Reply, OwnedSemaphorePermit),
     Signal(v1::Signal),
     Close(oneshot::Sender<()>),

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use roost_proto::v1::{self, Code};
+use roost_api::v1::{self, Code};
 
 use crate::servers::Unusable;
 use crate::tls::NoAuthorities;
@@ -35,7 +35,7 @@ impl std::error::Error for Refusal {}
 
 impl Refusal {
     /// A refusal that this library makes itself.
-    pub(crate) fn of(code: Code, message: impl Into<String>) -> Self {
+    pub fn of(code: Code, message: impl Into<String>) -> Self {
         Self {
             code,
             message: message.into(),

@@ -10,7 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use ring::digest::{Context, SHA256};
-use roost_proto::v1::{Code, File};
+use roost_api::v1::{Code, File};
 use tokio::fs::OpenOptions;
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
@@ -21,11 +21,11 @@ use tonic::codegen::http::{Method, Request, Response, StatusCode, header};
 use tonic::transport::Channel;
 
 use crate::accounts::OwnAccount;
-use crate::calls::CallError;
+use crate::display_names::clean_name;
 use crate::error::{Error, Refusal};
-use crate::names::clean_name;
-use crate::preview;
+use crate::rpc::CallError;
 use crate::servers::Servers;
+use crate::thumbnail;
 
 /// Bytes of an upload in one request.
 const PIECE_BYTES: usize = 512 << 10;
@@ -65,10 +65,10 @@ impl OwnAccount {
         let (size, digest) = measure(path).await.map_err(unreadable)?;
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let name = short(&clean_name(&name));
-        let kind = preview::media_type(path);
-        let mut preview = preview::of(path).await;
+        let kind = thumbnail::media_type(path);
+        let mut preview = thumbnail::of(path).await;
         if preview.jpeg.is_empty() && (kind.starts_with("image/") || kind.starts_with("video/")) {
-            preview.jpeg = preview::placeholder(&digest);
+            preview.jpeg = thumbnail::placeholder(&digest);
         }
         let mut file = File {
             name,

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use roost_proto::v1;
+use roost_api::v1;
 
 use crate::message::{Cursor, Delivery, Incoming, LOST_RANGE_MIN};
 

@@ -5,7 +5,7 @@
 //! handle from [`Client::send`] answers when the message is accepted (fsynced on a majority of the recipient's shard)
 //! or refused permanently; the client itself retries retryable refusals. [`Client::entries`] yields every entry of the
 //! queue once. [`Client::ack`] tells the server which entries the caller has stored. [`Accounts`] signs up users and
-//! devices, [`OwnAccount`] changes the account of a device, and [`Admin`] calls the admin service.
+//! devices, and [`OwnAccount`] changes the account of a device.
 //!
 //! While the process lives, the client guarantees order per conversation, one answer per message, and every entry once.
 //! It never drops anything silently, never retries under another id, and keeps nothing on disk but [`Credentials`].
@@ -19,51 +19,48 @@
 
 mod accounts;
 mod acks;
-mod admin;
 mod backoff;
-mod bounds;
-mod calls;
 mod client;
 mod clock;
 mod connection;
 mod conversation;
 mod credentials;
+mod display_names;
 mod driver;
+mod ephemeral;
 mod error;
 mod files;
 mod inbox;
+mod limits;
 mod message;
-mod names;
 mod options;
 mod pipeline;
-mod preview;
-mod questions;
-mod reads;
+mod read_marks;
+mod receipts;
+mod round_robin;
+#[doc(hidden)]
+pub mod rpc;
 mod servers;
-mod signals;
 mod state;
+mod status_queries;
 mod streams;
 #[cfg(test)]
 mod tests;
-mod ticks;
+mod thumbnail;
 mod tls;
-mod turns;
 mod window;
 
 pub use accounts::{Accounts, OwnAccount, SentPin};
-pub use admin::{Admin, AdminError, BackupChunks};
 pub use client::{Client, SendHandle};
 pub use credentials::{Credentials, CredentialsError, NewDevice};
+pub use display_names::clean_name;
 pub use error::{Error, Refusal, Trouble};
 pub use message::{
     Accepted, Answer, Cursor, Delivery, Event, Incoming, LOST_RANGE_MIN, Receipt, Source, file_of,
     notice_text, role_text, text_of,
 };
-pub use names::clean_name;
 pub use options::{AttachOptions, Options, SendOptions};
-pub use roost_proto::admin::StatusResponse;
-pub use roost_proto::storage::Standing;
-pub use roost_proto::v1::{
+pub use roost_api::v1::{
     Code, Contact, Envelope, File, Kind, Presence, Reference, Relation, Signal, Status,
     Subscription, signal,
 };
@@ -72,7 +69,7 @@ pub use tls::Trust;
 
 /// The wire protocol itself, for programs that do without this library's guarantees, such as load generators.
 pub mod wire {
-    pub use roost_proto::{accounts, admin, v1};
+    pub use roost_api::{accounts, v1};
 
     pub use crate::tls::provider;
 }

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use prost::Message as _;
-use roost_proto::v1::{self, Kind, Status};
+use roost_api::v1::{self, Kind, Status};
 
 use crate::clock::Moment;
 use crate::error::Refusal;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use roost_proto::v1::{Kind, Reference};
+use roost_api::v1::{Kind, Reference};
 
 use crate::credentials::Credentials;
 use crate::error::Error;

@@ -5,16 +5,16 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use roost_proto::v1;
+use roost_api::v1;
 use tokio::time::Instant;
 
 use crate::backoff::Backoff;
-use crate::bounds::Permit;
 use crate::clock::ServerClock;
 use crate::conversation::{Conversation, Reply, Taken, draw_chain, too_large};
 use crate::error::Error;
+use crate::limits::Permit;
 use crate::message::Outgoing;
-use crate::turns::Turns;
+use crate::round_robin::Turns;
 use crate::window::Window;
 
 /// Beyond this number of known conversations the idle ones are forgotten, with their chains.

@@ -12,7 +12,7 @@ const HINTS_MAX: usize = 16;
 
 /// Why there is no server to connect to.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Unusable {
+pub enum Unusable {
     #[error("name at least one server")]
     Nothing,
     #[error("only some of the servers use TLS: write https:// before all of them or before none")]

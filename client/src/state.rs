@@ -1,6 +1,6 @@
 //! The whole state of a client, changed by frames and points in time. It gives the next frame and the next time to check.
 
-use roost_proto::v1::{self, client_frame, server_frame};
+use roost_api::v1::{self, client_frame, server_frame};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -8,14 +8,14 @@ use crate::acks::{Acks, Wanted};
 use crate::backoff::Backoff;
 use crate::clock::{Moment, ServerClock};
 use crate::conversation::Taken;
+use crate::ephemeral::Signals;
 use crate::error::{Error, Refusal};
 use crate::inbox::{Inbox, Rewind};
 use crate::message::{Cursor, Event, Receipt};
 use crate::options::Options;
 use crate::pipeline::Pipeline;
-use crate::reads::Reads;
-use crate::signals::Signals;
-use crate::ticks::Ticks;
+use crate::read_marks::Reads;
+use crate::receipts::Ticks;
 use crate::window::Window;
 
 /// What the driver must do after a frame.

@@ -5,11 +5,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 
 use futures::Stream;
+use roost_api::v1::Signal;
 use tokio::sync::{broadcast, mpsc};
 use tokio_stream::wrappers::BroadcastStream;
 use tokio_stream::wrappers::errors::BroadcastStreamRecvError;
-
-use roost_proto::v1::Signal;
 
 use crate::message::{Event, Incoming, Receipt};
 

@@ -45,7 +45,7 @@ const modules = createRequire(join(resolve(process.env.ROOST_MODULES ?? "."), "i
 const grpc = modules("@grpc/grpc-js");
 const loader = modules("@grpc/proto-loader");
 
-const schema = join(dirname(fileURLToPath(import.meta.url)), "../../proto/proto");
+const schema = join(dirname(fileURLToPath(import.meta.url)), "../../proto/api");
 // Numbers of 64 bits become text, because JavaScript would round them.
 const definition = loader.loadSync("roost/v1/messaging.proto", {
   includeDirs: [schema], keepCase: true, longs: String, enums: String, defaults: true, oneofs: true,

@@ -3,8 +3,8 @@
 Generate the stubs from the project's directory (pip install grpcio grpcio-tools):
 
     mkdir -p target/python
-    python -m grpc_tools.protoc -I proto/proto --python_out=target/python --grpc_python_out=target/python \
-        proto/proto/roost/v1/messaging.proto
+    python -m grpc_tools.protoc -I proto/api --python_out=target/python --grpc_python_out=target/python \
+        proto/api/roost/v1/messaging.proto
 
 An account and a device come from `roost register`, which writes the credentials file that this program reads:
 

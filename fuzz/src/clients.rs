@@ -3,14 +3,15 @@
 use axum::body::Body;
 use bytes::{BufMut as _, Bytes};
 use prost::Message as _;
-use roost::accounts::phone;
-use roost::auth::{AdminToken, admin_is_welcome};
-use roost::types::{UserId, check_device_name, check_message_id};
+use roost_base::auth::{AdminToken, admin_is_welcome};
+use roost_base::types::{UserId, check_device_name, check_message_id};
+use roost_messaging::accounts::phone;
 use roost_proto::codec::SmallBuffers;
 use roost_proto::status::{error_in, with_error};
+use roost_proto::v1::client_frame::Frame;
 use roost_proto::v1::{
     Ack, Attach, ClientFrame, Cursor, Error, Hello, Kind, Ping, ReadMark, ReceiptAck, Send,
-    ServerFrame, client_frame::Frame,
+    ServerFrame,
 };
 use roost_proto::{accounts, admin};
 use tonic::codec::{Codec as _, Streaming};

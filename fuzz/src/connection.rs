@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use hyper::server::conn::http2::Builder;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
-use roost::listener::http2::Http2;
-use roost::listener::{Bounds, Listener};
-use roost::tls::development::SelfSigned;
-use roost::tls::public::Certificate;
+use roost_cluster::listener::http2::Http2;
+use roost_cluster::listener::{Bounds, Listener};
+use roost_cluster::tls::development::SelfSigned;
+use roost_cluster::tls::public::Certificate;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;

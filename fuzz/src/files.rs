@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use roost::config::Config;
+use roost_base::config::Config;
 use roost_client::Credentials;
 use tempfile::TempDir;
 
@@ -62,7 +62,8 @@ pub(crate) fn credentials_seeds() -> Vec<Vec<u8>> {
 pub(crate) fn log_headers(input: &[u8]) {
     let files = ["db/000001.log", "db/MANIFEST-000002"].map(|name| file(name, input));
     let directory = files[0].parent().expect("it is in a directory");
-    roost::fuzzing::log_headers(directory).expect("the files can be read and written");
+    roost_cluster::rocks::fuzzing::log_headers(directory)
+        .expect("the files can be read and written");
     for path in &files {
         let now = fs::read(path).expect("it was written above");
         assert!(now == input, "{} has changed", path.display());
@@ -70,7 +71,7 @@ pub(crate) fn log_headers(input: &[u8]) {
 }
 
 pub(crate) fn log_headers_seeds() -> Vec<Vec<u8>> {
-    // A checksum, a length, a type and the payload; see `node/src/storage/rocks/frames.rs`.
+    // A checksum, a length, a type and the payload; see `node/cluster/src/rocks/wal_headers.rs`.
     let record = |kind: u8, payload: &[u8]| {
         let header = [9, 9, 9, 9, payload.len() as u8, 0, kind];
         [&header[..], payload].concat()

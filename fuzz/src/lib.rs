@@ -9,9 +9,9 @@
 mod clients;
 mod connection;
 mod files;
-mod nodes;
 #[cfg(test)]
-mod play;
+mod mutator;
+mod peers;
 mod rows;
 mod state;
 
@@ -46,7 +46,7 @@ macro_rules! targets {
                 $(#[$doc])*
                 #[test]
                 fn $name() {
-                    play::play(stringify!($name), $read, &$seeds(), $inputs);
+                    mutator::play(stringify!($name), $read, &$seeds(), $inputs);
                 }
             )*
         }
@@ -69,19 +69,19 @@ targets! {
     /// User ids, device names and phone numbers.
     names: clients::names, clients::names_seeds, 2_000;
     /// Streams of XMPP, and what becomes of their messages.
-    xmpp: roost::fuzzing::xmpp_stream, roost::fuzzing::xmpp_streams, 20_000;
+    xmpp: roost_xmpp::fuzzing::xmpp_stream, roost_xmpp::fuzzing::xmpp_streams, 20_000;
 
     // From other nodes.
 
     /// The frames of a link, at both ends.
-    peer_frames: nodes::frames, nodes::frames_seeds, 5_000;
+    peer_frames: peers::frames, peers::frames_seeds, 5_000;
     /// Raft's requests and answers, and the chunks of a snapshot.
-    raft_messages: roost::fuzzing::raft_message, roost::fuzzing::raft_messages, 20_000;
+    raft_messages: roost_cluster::raft::fuzzing::raft_message, roost_cluster::raft::fuzzing::raft_messages, 20_000;
 
     // From the disk.
 
     /// Raft's log entries, votes and progress.
-    raft_values: roost::fuzzing::raft_value, roost::fuzzing::raft_values, 20_000;
+    raft_values: roost_cluster::raft::fuzzing::raft_value, roost_cluster::raft::fuzzing::raft_values, 20_000;
     /// The keys of all rows.
     keys: rows::keys, rows::keys_seeds, 20_000;
     /// The values of all rows, and their checksums.
@@ -100,7 +100,7 @@ thread_local! {
     static RUNTIME: OnceCell<Runtime> = const { OnceCell::new() };
 }
 
-/// Runs a future in the runtime of this thread. Its tasks run in this thread, too, so that [`play`] notices their panics.
+/// Runs a future in the runtime of this thread. Its tasks run in this thread, too, so that [`mutator`] notices their panics.
 fn block_on<F: Future>(future: F) -> F::Output {
     let runtime = || {
         let mut builder = Builder::new_current_thread();

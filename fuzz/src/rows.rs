@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use roost::storage::keys::{Home, Key, SentId};
-use roost::storage::{Column, value};
-use roost::types::{DeviceId, ReplicaId, ShardId, UserHash};
+use roost_base::types::{DeviceId, ReplicaId, ShardId, UserHash};
 use roost_proto::storage::{
     Applied, ClusterState, Device, Entry, LocalReplica, NodeIdentity, OutboxRow, Plan, ReceiptRow,
     Sender, User,
 };
 use roost_proto::v1::{Envelope, Status};
+use roost_state::storage::keys::{Home, Key, SentId};
+use roost_state::storage::{Column, value};
 
 use crate::returns;
 

@@ -3,17 +3,17 @@
 //! The commands are applied in two ways: in batches, with decoded rows kept in memory as on a node; and one by one, each twice,
 //! because a proposal with an unknown outcome is proposed again. Both must give the same state.
 
-use roost::fuzzing::commands;
-use roost::meta::MetaShard;
-use roost::shard::read::Reader;
-use roost::shard::{KnownRows, Machine, Txn};
-use roost::storage::keys::Home;
-use roost::storage::memory::MemoryStore;
-use roost::storage::{Batch as Writes, Store as _};
-use roost::types::ReplicaId;
+use roost_base::types::ReplicaId;
 use roost_proto::storage::command::Command as Kind;
 use roost_proto::storage::{Batch, Command, outcome};
 use roost_proto::v1::Subscription;
+use roost_state::command_generator;
+use roost_state::meta::MetaShard;
+use roost_state::shard::read::Reader;
+use roost_state::shard::{KnownRows, Machine, Txn};
+use roost_state::storage::keys::Home;
+use roost_state::storage::memory::MemoryStore;
+use roost_state::storage::{Batch as Writes, Store as _};
 
 const HOME: Home = Home {
     replica: ReplicaId(7),
@@ -24,11 +24,11 @@ const COMMANDS_MAX: usize = 64;
 const BATCH_MAX: usize = 4;
 
 pub(crate) fn apply(input: &[u8]) {
-    let log = commands::log(input, COMMANDS_MAX);
+    let log = command_generator::log(input, COMMANDS_MAX);
     let mut rest = &log[..];
     let batches: Vec<_> =
-        std::iter::from_fn(|| commands::next_batch(&mut rest, BATCH_MAX)).collect();
-    check(&commands::machine(), &batches);
+        std::iter::from_fn(|| command_generator::next_batch(&mut rest, BATCH_MAX)).collect();
+    check(&command_generator::machine(), &batches);
     check(&MetaShard, &batches);
 }
 

@@ -22,9 +22,9 @@ mod http;
 mod log;
 mod node;
 mod ports;
+mod sms_sink;
 #[cfg(test)]
 mod tests;
-mod texts;
 
 pub use certificate::Certificate;
 pub use cluster::Cluster;
@@ -33,4 +33,4 @@ pub use error::Error;
 pub use http::{Answer, get};
 pub use node::Node;
 pub use ports::{NODES_MAX, free_base_port};
-pub use texts::{Received, Text, Texts, Wake};
+pub use sms_sink::{Received, Text, Texts, Wake};

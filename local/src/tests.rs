@@ -3,14 +3,13 @@
 //! The `roost` binary of these clusters is a shell script that runs [`fake_node`] in a separate process. It answers
 //! `/readyz` and exits at the end of its standard input, which is all that this crate needs of a node.
 
-use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, exit};
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;

@@ -1,8 +1,8 @@
 version: v2
 clean: true
 inputs:
-  - directory: ../../proto/proto
-    paths: [../../proto/proto/roost/v1, ../../proto/proto/roost/accounts]
+  - directory: ../../proto/api
+    paths: [../../proto/api/roost/v1, ../../proto/api/roost/accounts]
 plugins:
   - local: protoc-gen-es
     out: src/gen

@@ -5,9 +5,8 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use crate::packages;
-use crate::story;
 use crate::workspace::{Workspace, run};
+use crate::{demo, packages};
 
 /// The profile of a release, so that the measured build is the shipped one.
 const PROFILE: &str = "release";
@@ -37,7 +36,7 @@ const DRAWS: [(&str, &str); 2] = [
 /// When something does not build or cannot be installed, or a cluster or a generator fails.
 pub(crate) fn run_with(workspace: &Workspace, options: &[&str]) -> Result<()> {
     if options.iter().any(|option| option.starts_with("--table")) {
-        let binaries = story::build(workspace, &["bench"], &[])?;
+        let binaries = demo::build(workspace, &["bench"], &[])?;
         let mut tables = Command::new(binaries.join("bench"));
         tables.arg("run").args(options);
         return run(tables.current_dir(&workspace.root));

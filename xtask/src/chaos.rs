@@ -5,11 +5,8 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::next;
-use crate::packages;
-use crate::story;
-use crate::web;
 use crate::workspace::{FEATURES, Workspace, output, run};
+use crate::{demo, next_level, packages, web};
 
 /// The tools that cause faults: the possible paths of a file (some are libraries), and the Debian package that contains it.
 const TOOLS: &[(&str, &str)] = &[
@@ -47,7 +44,7 @@ pub(crate) fn upgrade(workspace: &Workspace, options: &[&str]) -> Result<()> {
         workspace,
         &[&["--scenario", "mixed-versions"], options].concat(),
     )?;
-    chaos.env("ROOST_NEXT_BIN", next::build(workspace)?);
+    chaos.env("ROOST_NEXT_BIN", next_level::build(workspace)?);
     run(&mut chaos).context("the upgrade did not pass")
 }
 
@@ -61,7 +58,7 @@ fn prepare(workspace: &Workspace, options: &[&str]) -> Result<Command> {
         // One device of each run is the SDK.
         web::build(workspace)?;
     }
-    let binaries = story::build(workspace, &["roost", "chaos"], &FEATURES)?;
+    let binaries = demo::build(workspace, &["roost", "chaos"], &FEATURES)?;
     let mut chaos = Command::new(binaries.join("chaos"));
     chaos.args(options).env("ROOST_BIN", binaries.join("roost"));
     if !options.contains(&"--list") {

@@ -11,20 +11,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
-use crate::chaos;
-use crate::counts;
-use crate::dependencies;
-use crate::documents;
-use crate::fuzz;
-use crate::help;
-use crate::next;
 use crate::packages::{
     ensure_browser, ensure_javascript, ensure_openssl, ensure_prometheus, ensure_proxies,
     ensure_python, ensure_strace, ensure_xmpp_clients, is_root, path_with_node,
 };
-use crate::rocksdb;
-use crate::web;
 use crate::workspace::{FEATURES, NODE_TESTS, PROFILE, Workspace, output, run, shown};
+use crate::{chaos, dependencies, docs, fuzz, help, instruction_counts, next_level, rocksdb, web};
 
 /// The package whose tests start processes. Its directory has the same name.
 const PROCESS_TESTS: &str = "chaos-tests";
@@ -35,7 +27,7 @@ const ROOT_TESTS: &str = "root";
 
 /// Tests of the node that are separate checks here, by the beginning of their names.
 const SIMULATION: &str = "simulation::";
-const TEETH: &str = "teeth::";
+const TEETH: &str = "mutation_tests::";
 
 /// Scenarios that together have every fault at least once. A test next to the scenarios makes sure of that.
 const ALL_FAULTS: &str =
@@ -72,7 +64,9 @@ pub(crate) fn run_all(workspace: &Workspace, full: bool) -> Result<bool> {
             run(workspace.cargo().args(["fmt", "--all", "--check"]))
         }),
         check("dependencies", || dependencies::review(workspace)),
-        check("example of a changed format", || next::check(workspace)),
+        check("example of a changed format", || {
+            next_level::check(workspace)
+        }),
         check("lints", || lints(workspace)),
     ];
     let build = check("build", || build(workspace));
@@ -85,14 +79,18 @@ pub(crate) fn run_all(workspace: &Workspace, full: bool) -> Result<bool> {
             unit_tests(workspace, &others, seed)
         }));
         done.push(check("web", || web::test(workspace)));
-        done.push(check("instruction counts", || counts::check(workspace)));
+        done.push(check("instruction counts", || {
+            instruction_counts::check(workspace)
+        }));
         done.push(check("help", || help::check(workspace)));
-        done.push(check("documentation", || documents::check(workspace)));
+        done.push(check("documentation", || docs::check(workspace)));
         done.push(check("documentation tests", || {
             documentation_tests(workspace)
         }));
         done.push(check("simulation", || simulation(workspace, seed)));
-        done.push(check("teeth", || node_tests(workspace, TEETH, &[])));
+        done.push(check("mutation tests", || {
+            node_tests(workspace, TEETH, &[])
+        }));
         done.push(check("process tests", || {
             process_tests(workspace, processes, seed)
         }));

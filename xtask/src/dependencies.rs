@@ -8,9 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, bail};
 
-use crate::licence;
-use crate::unused;
 use crate::workspace::{Workspace, output};
+use crate::{licence, unused};
 
 /// The kinds of dependencies from which the tests and binaries of this platform are built.
 const EDGES: &str = "normal,build,dev";

@@ -1,10 +1,9 @@
 //! `image`: the container image of `deploy/Containerfile`, by buildah, podman or docker.
 
-use std::env;
-use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
+use std::{env, fs};
 
 use anyhow::{Context, Result, bail};
 

@@ -7,25 +7,25 @@
 //!
 //! One noun per file: [`workspace`] is this checkout and its cargo, [`packages`] what the system must have,
 //! [`rocksdb`] the library compiled once per machine, [`dependencies`] the review of licences
-//! and duplicates, [`unused`] of unused dependencies, [`documents`] of links and commands in the documentation,
+//! and duplicates, [`unused`] of unused dependencies, [`docs`] of links and commands in the documentation,
 //! [`checks`] everything `test` runs, [`chaos`] the cluster under attack, [`fuzz`] its decoders, [`bench`] what it costs,
-//! [`counts`] in instructions, [`web`] the chat for browsers,
-//! [`story`] `up` and `demo`.
+//! [`instruction_counts`] in instructions, [`web`] the chat for browsers,
+//! [`demo`] `up` and `demo`.
 
 mod bench;
 mod chaos;
 mod checks;
-mod counts;
+mod demo;
 mod dependencies;
-mod documents;
+mod docs;
 mod fuzz;
 mod help;
 mod image;
+mod instruction_counts;
 mod licence;
-mod next;
+mod next_level;
 mod packages;
 mod rocksdb;
-mod story;
 mod unused;
 mod web;
 mod workspace;
@@ -48,7 +48,7 @@ usage: cargo xtask COMMAND
                     let libFuzzer search for inputs that make a decoder panic: all targets, each for N seconds [60]
   bench [OPTIONS]   measure the release build: --row A,B, --peers, --json FILE, --html FILE, --quick; --table writes the
                     figures into docs/PERFORMANCE.md; --help the options
-  counts            count instructions of the hot paths against node/counts.txt; --accept writes it anew
+  counts            count instructions of the hot paths against node/instruction-counts.txt; --accept writes it anew
   build             build the roost binary and say where it is
   web               build the chat for browsers and say where it is
   image [OPTIONS]   build the container image: --tag TAG [roost:dev], --profile PROFILE [release], --base IMAGE to compile
@@ -80,8 +80,10 @@ fn main() -> ExitCode {
         ["bench", options @ ..] => {
             ready().and_then(|workspace| bench::run_with(&workspace, options))
         }
-        ["counts"] => ready().and_then(|workspace| counts::check(&workspace)),
-        ["counts", "--accept"] => ready().and_then(|workspace| counts::accept(&workspace)),
+        ["counts"] => ready().and_then(|workspace| instruction_counts::check(&workspace)),
+        ["counts", "--accept"] => {
+            ready().and_then(|workspace| instruction_counts::accept(&workspace))
+        }
         ["build"] => build(),
         ["web"] => web(),
         ["image", options @ ..] => {
@@ -115,12 +117,12 @@ fn up(options: &[&str]) -> Result<()> {
     let workspace = ready()?;
     // First, because it fails at once if npm is missing.
     web::build(&workspace)?;
-    story::demo(&workspace)?;
-    story::dev(&workspace, options)
+    demo::demo(&workspace)?;
+    demo::dev(&workspace, options)
 }
 
 fn demo() -> Result<()> {
-    story::demo(&ready()?)
+    demo::demo(&ready()?)
 }
 
 fn test(full: bool) -> Result<()> {
@@ -136,7 +138,7 @@ fn chaos(options: &[&str]) -> Result<()> {
 
 fn kubernetes_test(options: &[&str]) -> Result<()> {
     let workspace = ready()?;
-    let binaries = story::build(&workspace, &["kubernetes"], &workspace::FEATURES)?;
+    let binaries = demo::build(&workspace, &["kubernetes"], &workspace::FEATURES)?;
     let mut test = Command::new(binaries.join("kubernetes"));
     // The manifests are files of the checkout.
     run(test.args(options).current_dir(&workspace.root))
@@ -145,7 +147,7 @@ fn kubernetes_test(options: &[&str]) -> Result<()> {
 fn build() -> Result<()> {
     println!(
         "{}",
-        story::build(&ready()?, &["roost"], &[])?
+        demo::build(&ready()?, &["roost"], &[])?
             .join("roost")
             .display()
     );

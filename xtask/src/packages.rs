@@ -3,11 +3,10 @@
 //! This module looks for the files themselves, not for package names, so that it does not install what exists already.
 //! As root on Debian or Ubuntu it installs what is missing; otherwise it prints the command and stops.
 
-use std::env;
 use std::ffi::{OsStr, OsString};
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{env, fs};
 
 use anyhow::{Context as _, Result, bail, ensure};
 

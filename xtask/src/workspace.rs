@@ -1,19 +1,18 @@
 //! This checkout: its directories, the versions in its lockfile, and how to call cargo in it.
 
-use std::env;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{env, fs};
 
 use anyhow::{Context, Result, bail};
 
 /// The profile of everything that is run here: optimised, quick to link, with assertions.
 pub(crate) const PROFILE: &str = "fast";
 
-/// `sabotage` contains faults that break promises on purpose (node/src/sabotage.rs), for the check "teeth". Everything
+/// `failpoints` contains faults that break promises on purpose (node/base/src/failpoints.rs), for the check "teeth". Everything
 /// here is built with this feature, because a second set of features would compile the node twice. The faults do
-/// nothing until `ROOST_SABOTAGE` names one. Only the lints compile the node without the feature, as it is released.
-pub(crate) const FEATURES: [&str; 2] = ["--features", "roost/sabotage"];
+/// nothing until `ROOST_FAILPOINT` names one. Only the lints compile the node without the feature, as it is released.
+pub(crate) const FEATURES: [&str; 2] = ["--features", "roost/failpoints,roost-cluster/test-util"];
 /// The test program of the node that contains the simulation, the teeth and the counted scenes.
 pub(crate) const NODE_TESTS: &str = "it";
 

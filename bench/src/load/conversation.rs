@@ -159,8 +159,9 @@ fn chain() -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use roost_client::wire::v1::{Cursor, Error};
+
+    use super::*;
 
     fn answer(message: &Message, code: Option<Code>, seq: u64) -> SendAnswer {
         let error = code.map(|code| Error {

@@ -4,8 +4,8 @@
 //! input, opens its sessions, and then follows the [`Order`]s on the next lines. It writes one [`Event`] per line. It
 //! runs in one thread, because it shares the processors with the servers that it measures.
 
+mod baselines;
 mod bodies;
-mod careful;
 mod conversation;
 mod groups;
 mod idle;
@@ -16,7 +16,7 @@ mod pairs;
 mod receiver;
 mod recipients;
 mod recorder;
-mod rivals;
+mod reliable_pairs;
 mod sender;
 mod sends;
 mod session;
@@ -26,14 +26,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncBufReadExt as _, BufReader, Lines, Stdin};
-use tokio::task::LocalSet;
-
 pub(crate) use job::{Choice, Groups, Job, Load, Pace, Pairs, Sends};
 use job::{Start, Tasks};
 pub(crate) use recorder::Outcome;
 use recorder::Recorder;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncBufReadExt as _, BufReader, Lines, Stdin};
+use tokio::task::LocalSet;
 
 /// Between two progress events.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -113,7 +112,7 @@ async fn open(job: Job, recorder: Rc<Recorder>) -> Result<Start> {
         load,
     } = job;
     if let Some(protocol) = rival {
-        return rivals::open(protocol, servers, load, recorder).await;
+        return baselines::open(protocol, servers, load, recorder).await;
     }
     let endpoints = session::endpoints(&servers, certificate.as_deref())?;
     match load {
@@ -126,7 +125,7 @@ async fn open(job: Job, recorder: Rc<Recorder>) -> Result<Start> {
         Load::Idle(users) => idle::open(&endpoints, users).await,
         Load::Storm(users, messages) => Ok(storm::open(endpoints, users, messages, recorder)),
         Load::Careful(pairs, messages) => {
-            careful::open(&servers, certificate, pairs, messages, recorder).await
+            reliable_pairs::open(&servers, certificate, pairs, messages, recorder).await
         }
         Load::Groups(groups) => groups::open(&servers, certificate, groups, recorder).await,
     }

@@ -4,9 +4,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use roost_client::wire::v1::{
-    Ack, Cursor, Entries, Kind, client_frame::Frame as Out, server_frame::Frame as In,
-};
+use roost_client::wire::v1::client_frame::Frame as Out;
+use roost_client::wire::v1::server_frame::Frame as In;
+use roost_client::wire::v1::{Ack, Cursor, Entries, Kind};
 
 use super::recorder::Recorder;
 use super::session::Session;

@@ -5,10 +5,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
-use roost_client::wire::v1::{
-    Kind, ReceiptAck, Receipts, Send, SendAnswer, Status, client_frame::Frame as Out,
-    server_frame::Frame as In,
-};
+use roost_client::wire::v1::client_frame::Frame as Out;
+use roost_client::wire::v1::server_frame::Frame as In;
+use roost_client::wire::v1::{Kind, ReceiptAck, Receipts, Send, SendAnswer, Status};
 use tokio::sync::mpsc;
 use uuid::Uuid;
 

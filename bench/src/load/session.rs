@@ -5,11 +5,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
+use roost_client::wire::v1::client_frame::Frame as Out;
 use roost_client::wire::v1::messaging_client::MessagingClient;
-use roost_client::wire::v1::{
-    Attach, ClientFrame, Goodbye, Hello, ServerFrame, client_frame::Frame as Out,
-    server_frame::Frame as In,
-};
+use roost_client::wire::v1::server_frame::Frame as In;
+use roost_client::wire::v1::{Attach, ClientFrame, Goodbye, Hello, ServerFrame};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Streaming;

@@ -8,9 +8,9 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
+use document::Block;
 
 use crate::measurements::Measurement;
-use document::Block;
 
 const MEASURED: &str = include_str!("../../measured.json");
 

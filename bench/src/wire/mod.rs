@@ -7,12 +7,11 @@ pub(crate) mod http;
 mod nats;
 pub(crate) mod xmpp;
 
-use anyhow::{Result, bail};
-use serde::{Deserialize, Serialize};
-
 pub(crate) use amqp::Amqp;
+use anyhow::{Result, bail};
 pub(crate) use connection::News;
 pub(crate) use nats::Nats;
+use serde::{Deserialize, Serialize};
 use xmpp::Xmpp;
 
 /// The protocol of a rival.

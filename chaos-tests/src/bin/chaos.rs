@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Parser;
-use roost_chaos_tests::hosts::cage;
+use roost_chaos_tests::hosts::sandbox;
 use roost_chaos_tests::runner::matrix::{self, Run};
 use roost_chaos_tests::runner::{self, Options, scenario};
 
@@ -86,7 +86,7 @@ fn main() -> ExitCode {
 fn fill(arguments: &Arguments, file: &Path) -> Result<bool> {
     let end = Instant::now() + Duration::from_secs(arguments.seconds);
     let mut passed = true;
-    while let Some(scenario) = matrix::next(&matrix::read(file)?, cage::is_root()) {
+    while let Some(scenario) = matrix::next(&matrix::read(file)?, sandbox::is_root()) {
         if arguments.seconds > 0 && Instant::now() >= end {
             eprintln!("the matrix still lacks {}", scenario.faults_named());
             return Ok(false);
@@ -98,8 +98,8 @@ fn fill(arguments: &Arguments, file: &Path) -> Result<bool> {
 
 /// Runs every scenario, each in its own namespaces. Returns whether all passed.
 fn run_all(arguments: &Arguments) -> Result<bool> {
-    if cage::is_inside() {
-        cage::end_with_the_outer();
+    if sandbox::is_inside() {
+        sandbox::end_with_the_outer();
         return run(arguments, &arguments.scenario[0]);
     }
     let mut passed = true;
@@ -143,11 +143,11 @@ fn note_failure(out: &Path, name: &str, seed: u64, reasons: &[String]) -> Result
 fn enter(arguments: &Arguments, name: &str) -> Result<bool> {
     let rooted = find(name)?.rooted();
     ensure!(
-        rooted.is_empty() || cage::is_root(),
+        rooted.is_empty() || sandbox::is_root(),
         "{name} needs root for {}; `laptop` has the faults that need none",
         rooted.join(", ")
     );
-    cage::enter(&inner(arguments, name))
+    sandbox::enter(&inner(arguments, name))
 }
 
 fn find(name: &str) -> Result<scenario::Scenario> {

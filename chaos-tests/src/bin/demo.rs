@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::stream::{FuturesUnordered, StreamExt as _};
-use roost_chaos_tests::lab::{Lab, Setup, within};
-use roost_chaos_tests::witness::{Witness, drained};
+use roost_chaos_tests::recording_client::{Witness, drained};
+use roost_chaos_tests::test_cluster::{Lab, Setup, within};
 use roost_client::{Answer, Credentials, Delivery, Status};
 
 const ANN: &str = "+15550001";

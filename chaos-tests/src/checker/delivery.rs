@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::facts::{Answer, Delivery, Facts, Life, Message, When};
+use super::history_index::{Answer, Delivery, Facts, Life, Message, When};
 use super::{MessageKey, Violation};
 use crate::history::{ClientRun, Device, Place};
 

@@ -7,20 +7,21 @@
 //! `facts` turns the lines into messages, devices and clients. `delivery` (C2, C3, C5), `order` (C4), `ticks` (C6) and
 //! `answers` (stable codes) check one aspect each. [`group`] stands alone: it compares what the members of a group have heard.
 
-mod answers;
 mod delivery;
-mod facts;
 pub mod group;
+mod history_index;
 mod order;
-mod ticks;
+mod receipts;
+mod responses;
 
 #[cfg(test)]
 mod tests;
 
 use std::fmt;
 
+use history_index::Facts;
+
 use crate::history::{ClientRun, Device, Place, Record, Tick};
-use facts::Facts;
 
 /// Identifies a message. Ids are unique within (sender device, recipient).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -243,8 +244,8 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
     let facts = Facts::gather(history);
     let mut found = delivery::check(&facts);
     found.extend(order::check(&facts));
-    found.extend(ticks::check(&facts));
-    found.extend(answers::check(&facts));
+    found.extend(receipts::check(&facts));
+    found.extend(responses::check(&facts));
     found
 }
 

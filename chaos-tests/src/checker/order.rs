@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::facts::{Client, Facts, Incoming, Message};
+use super::history_index::{Client, Facts, Incoming, Message};
 use super::{MessageKey, Violation, delivery};
 use crate::history::{ClientRun, Device, Place};
 

@@ -1,19 +1,19 @@
 //! Hosts that run the nodes, and faults on the links between them.
 //!
 //! Hosts are numbered from 1, one for each node. Host 0 runs the clients. Every host is a network namespace on one bridge,
-//! with its own address, inside a [`cage`], so that nothing is left behind when a run ends.
+//! with its own address, inside a [`sandbox`], so that nothing is left behind when a run ends.
 //!
 //! One `nft` table per host holds the faults on its incoming packets. It is replaced as a whole. Connections are reset with
 //! `ss -K`, which sends a TCP reset to the other side.
 
-pub mod cage;
 mod delay;
-mod flip;
-mod garble;
 mod namespace;
+mod nfqueue;
+mod packet_corruption;
 pub mod probe;
-mod queue;
 mod relay;
+pub mod sandbox;
+mod snapshot_corruption;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -22,16 +22,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+pub use delay::Delay;
+use namespace::{address, command, feed, prefix};
+use nfqueue::{View, Worker};
+pub use probe::{Arrivals, PACKET_BYTES};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use roost_local::{Cluster, Config, Overrides};
+pub use snapshot_corruption::{Harm, Harms};
 use tokio::net::UdpSocket;
-
-pub use delay::Delay;
-pub use flip::{Harm, Harms};
-use namespace::{address, command, feed, prefix};
-pub use probe::{Arrivals, PACKET_BYTES};
-use queue::{View, Worker};
 
 /// The host of the clients.
 pub const CLIENTS: u16 = 0;
@@ -183,7 +182,7 @@ impl Hosts {
     pub async fn harm(&mut self, k: u16, harms: Arc<Harms>) -> Result<()> {
         let start = move || {
             Worker::start(k, View::Whole, move |queue, stop| {
-                garble::snapshots(queue, harms, stop);
+                packet_corruption::snapshots(queue, harms, stop);
             })
         };
         self.hand_to(k, start).await

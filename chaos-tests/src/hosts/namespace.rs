@@ -12,7 +12,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
-use super::{CLIENTS, cage};
+use super::{CLIENTS, sandbox};
 
 /// The network of all hosts.
 pub(super) const NETWORK: &str = "10.77.0.0/24";
@@ -35,7 +35,7 @@ pub(super) fn address(k: u16) -> Ipv4Addr {
 /// Creates the bridge, with the clients' addresses, and a namespace for each node.
 pub(super) async fn create(nodes: u16) -> Result<()> {
     ensure!(
-        cage::is_inside(),
+        sandbox::is_inside(),
         "network namespaces can only be created inside a cage"
     );
     ensure!(nodes <= HOSTS_MAX, "at most {HOSTS_MAX} hosts");

@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use super::{EFFECT_LIMIT, Fault, Field, Step, WHOLE_LIMIT};
 use crate::backups::Backups;
 use crate::cli;
-use crate::lab::{Lab, Servers, Setup, until, within};
+use crate::test_cluster::{Lab, Servers, Setup, until, within};
 
 /// With this rate, and so many bytes in a queue, the states take seconds to copy.
 const SLOW: &str = "[raft]\nsnapshot_bytes_per_second = 1048576\n";

@@ -1,7 +1,7 @@
 //! Wall clocks that jump or run too fast on one node.
 //!
-//! A node built with the feature `sabotage` reads the error of its clock from a file whenever it reads the time
-//! (`roost::sabotage::wall_clock_ms`). The monotonic clock (time-outs, heartbeats) is not affected, as with a real wrong
+//! A node built with the feature `failpoints` reads the error of its clock from a file whenever it reads the time
+//! (`roost_base::failpoints::wall_clock_ms`). The monotonic clock (time-outs, heartbeats) is not affected, as with a real wrong
 //! wall clock.
 
 use std::fs;
@@ -12,7 +12,7 @@ use rand::Rng as _;
 
 use super::{EFFECT_LIMIT, Fault, Field, Step};
 use crate::history::Event;
-use crate::lab::{Lab, until};
+use crate::test_cluster::{Lab, until};
 
 /// Clock offset beyond which a node gives up its leaderships.
 const OFFSET_MAX_MS: u64 = 30_000;
@@ -50,7 +50,7 @@ pub fn prepare(lab: &mut Lab, k: u16) -> Result<()> {
     Wrong::default().tell(lab, k)?;
     let file = file(lab, k);
     let env = &mut lab.cluster.node_mut(k).overrides_mut().env;
-    env.insert("ROOST_SABOTAGE_CLOCK".into(), file.into());
+    env.insert("ROOST_FAILPOINT_CLOCK".into(), file.into());
     Ok(())
 }
 
@@ -213,5 +213,5 @@ async fn wait_offset(field: &Field, k: u16, wanted: impl Fn(f64) -> bool) -> Res
         Ok(offset.filter(|offset| wanted(*offset)))
     })
     .await
-    .context("its metric does not show it; is the node built with the feature `sabotage`?")
+    .context("its metric does not show it; is the node built with the feature `failpoints`?")
 }

@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use tokio::process::Command;
 
 use super::{EFFECT_LIMIT, Fault, Field, Step};
-use crate::lab::{Lab, within};
+use crate::test_cluster::{Lab, within};
 
 /// Size of a node's disk image, a sparse file.
 const SIZE_BYTES: u64 = 1 << 30;

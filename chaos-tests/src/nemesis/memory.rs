@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result};
 
 use super::{EFFECT_LIMIT, Fault, Field, Step};
-use crate::hosts::cage;
-use crate::lab::until;
+use crate::hosts::sandbox;
+use crate::test_cluster::until;
 
 /// Memory that the node may take in addition, including its share of the page cache.
 const MORE_BYTES: u64 = 8 << 20;
@@ -29,7 +29,7 @@ impl MemoryLimit {
         let inside = fs::read_to_string(group.join("cgroup.procs"))?;
         for process in inside.lines() {
             // The process may end at this moment.
-            let _ = fs::write(cage::memory_groups().join("cgroup.procs"), process);
+            let _ = fs::write(sandbox::memory_groups().join("cgroup.procs"), process);
         }
         fs::remove_dir(group).with_context(|| format!("removing {}", group.display()))?;
         self.group = None;
@@ -69,7 +69,7 @@ impl Fault for MemoryLimit {
             field
                 .lab
                 .fault(format!("memory limit on node {}", self.node));
-            let group = cage::memory_groups().join(cage::group_name());
+            let group = sandbox::memory_groups().join(sandbox::group_name());
             fs::create_dir(&group).with_context(|| format!("making {}", group.display()))?;
             self.group = Some(group.clone());
             fs::write(group.join("memory.limit_in_bytes"), MORE_BYTES.to_string())?;

@@ -4,26 +4,26 @@
 //! drawn from the run's seed, so that a seed repeats a run as far as real processes allow.
 
 pub mod backup;
-pub mod calls;
+pub mod bootstrap;
 pub mod clock;
-pub mod crowd;
-pub mod damage;
+pub mod combined;
+pub mod connection_flood;
+pub mod corruption;
 pub mod disk;
-pub mod flood;
-pub mod founding;
-pub mod frozen;
-pub mod growth;
-pub mod half;
+pub mod disk_stall;
+pub mod disk_wipe;
+pub mod group_flood;
+pub mod half_down;
+pub mod known_loss_cases;
+pub mod membership;
 pub mod memory;
+pub mod netem;
 pub mod network;
 pub mod process;
-pub mod rivals;
-pub mod slow;
-pub mod together;
-pub mod transit;
-pub mod versions;
-pub mod weather;
-pub mod wiped;
+pub mod slow_sync;
+pub mod snapshot_corruption;
+pub mod syscalls;
+pub mod upgrade;
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 
 use crate::hosts::{Arrivals, Hosts, PACKET_BYTES};
-use crate::lab::{Lab, until};
+use crate::test_cluster::{Lab, until};
 
 /// Time-out of a probe packet, on a link that must be whole and on one that must be cut.
 const PROBE_PATIENCE: Duration = Duration::from_millis(300);

@@ -7,8 +7,8 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 use super::{Fault, Field, Step};
 use crate::history::Event;
-use crate::lab::until;
 use crate::nemesis::EFFECT_LIMIT;
+use crate::test_cluster::until;
 
 /// How many leaders are tried until one still leads its shards after they have been looked up.
 const ASKED_MAX: usize = 20;

@@ -11,8 +11,8 @@ use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 
 use super::Verdict;
-use super::kinds::{KINDS, Kind};
-use super::needs::Needs;
+use super::catalog::{KINDS, Kind};
+use super::requirements::Needs;
 use super::scenario::Scenario;
 
 /// Minimum of messages accepted under each fault.

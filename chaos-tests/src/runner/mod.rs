@@ -4,44 +4,44 @@
 //! Otherwise the run fails. The cluster must recover from each fault before the next one, so that at most a minority of any
 //! shard is damaged. At the end every device must have every message, and every queue must be empty.
 
-pub mod account;
-mod cast;
-mod judge;
-pub mod kinds;
+pub mod catalog;
+mod combinable;
+pub mod fault_stats;
 pub mod matrix;
-pub mod needs;
-mod parts;
+mod participants;
 pub mod report;
+pub mod requirements;
 pub mod scenario;
 mod schedule;
-pub mod seconds;
+pub mod time_series;
+mod verdict;
 
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use participants::Cast;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
+pub use report::Verdict;
+use requirements::Needs;
 use roost_client::{Credentials, Incoming};
+use scenario::Scenario;
+use schedule::schedule;
 use tokio::sync::watch;
 use tokio::time::timeout;
+use verdict::judge;
 
 use crate::accounts::Accounts;
 use crate::history::Event;
 use crate::hosts::Hosts;
-use crate::lab::{Lab, Servers, Setup, until, within};
-use crate::nemesis::founding::FOUNDERS;
+use crate::nemesis::bootstrap::FOUNDERS;
 use crate::nemesis::{self, Field};
-use crate::phones::Phones;
-use crate::witness::Witness;
+use crate::recording_client::Witness;
+use crate::sms_inbox::Phones;
+use crate::test_cluster::{Lab, Servers, Setup, until, within};
 use crate::workload::{Absent, Circle, Load, Newcomers, Plan, Reader};
-use cast::Cast;
-use judge::judge;
-use needs::Needs;
-pub use report::Verdict;
-use scenario::Scenario;
-use schedule::schedule;
 
 /// Minimum of messages accepted while a fault lasts.
 pub const LIFE_ACCEPTED: u64 = 1_000;
@@ -123,23 +123,23 @@ pub async fn run(options: &Options) -> Result<Verdict> {
         (1..=nodes).try_for_each(|k| nemesis::clock::prepare(&mut lab, k))?;
     }
     if needs.few_files {
-        (1..=nodes).for_each(|k| nemesis::flood::prepare(&mut lab, k));
+        (1..=nodes).for_each(|k| nemesis::connection_flood::prepare(&mut lab, k));
     }
     if needs.syncs {
-        nemesis::slow::prepare(&mut lab)?;
+        nemesis::slow_sync::prepare(&mut lab)?;
     }
     hosts.open(&lab.cluster)?;
     if needs.grows {
-        nemesis::growth::prepare(&mut lab, nodes);
+        nemesis::membership::prepare(&mut lab, nodes);
         let mut chance = StdRng::seed_from_u64(options.seed);
-        nemesis::founding::race(&mut lab, &mut chance).await?;
+        nemesis::bootstrap::race(&mut lab, &mut chance).await?;
     } else {
         lab.cluster.start_all()?;
     }
     for k in 1..=founders {
         lab.cluster.node_mut(k).wait_ready().await?;
     }
-    let cast = cast::cast(&lab, nodes, options.seed).await?;
+    let cast = participants::cast(&lab, nodes, options.seed).await?;
     let mut field = Field {
         lab,
         hosts,
@@ -180,7 +180,7 @@ fn settings(needs: Needs) -> String {
         toml += "[storage]\nreclaim_ms = 600000\n";
     }
     if needs.grows {
-        toml += nemesis::growth::SETTINGS;
+        toml += nemesis::membership::SETTINGS;
     }
     toml
 }

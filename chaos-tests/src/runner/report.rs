@@ -8,9 +8,9 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 use serde::Serialize;
 
-use super::Options;
-use super::account::{self, Gap, Row, Sum};
-use super::seconds::{Second, seconds};
+use super::fault_stats::{Gap, Row, Sum};
+use super::time_series::{Second, seconds};
+use super::{Options, fault_stats};
 use crate::checker::{About, Violation};
 use crate::history::{ClientRun, Device, Event, Record};
 
@@ -132,7 +132,7 @@ impl Verdict {
             longest_unavailable_ms: gaps.iter().map(|gap| gap.span.ms()).max().unwrap_or(0),
             failures,
             windows: windows(gaps),
-            sums: account::sums(&faults),
+            sums: fault_stats::sums(&faults),
             faults,
             violations,
         }

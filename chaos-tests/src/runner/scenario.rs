@@ -1,7 +1,7 @@
 //! Scenarios: sets of faults that run on one cluster.
 
-use super::kinds::{KINDS, Kind};
-use super::needs::{NOTHING, Needs};
+use super::catalog::{KINDS, Kind};
+use super::requirements::{NOTHING, Needs};
 
 /// Faults that run one after the other on one cluster.
 #[derive(Clone, Debug)]

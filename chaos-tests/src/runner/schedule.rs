@@ -7,11 +7,11 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep};
 
-use super::kinds::Kind;
+use super::catalog::Kind;
 use super::{LIFE_ACCEPTED, LIFE_DELIVERED, LIFE_LIMIT, Options, RECOVERY_LIMIT, say};
 use crate::history::Event;
-use crate::lab::{until, within};
 use crate::nemesis::{Fault, Field};
+use crate::test_cluster::{until, within};
 use crate::workload::Load;
 
 /// Maximum repetitions of a fault that the cluster repairs by itself, to reach these minimums.

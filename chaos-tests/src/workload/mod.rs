@@ -9,15 +9,15 @@
 //! and lose devices. [`Talkers`] have only XMPP. [`Circle`] is a group. [`Pictures`] are files. [`Sdk`] is the client
 //! library in TypeScript.
 
-mod absent;
-mod circle;
-mod listener;
-mod newcomers;
-mod pictures;
+mod group;
+mod media;
+mod offline_users;
 mod reader;
+mod receiver;
 mod sdk;
 mod sender;
-mod talkers;
+mod sign_up;
+mod xmpp_pair;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,23 +25,22 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
+pub use group::Circle;
+pub use media::{Photographer, Pictures};
+pub use offline_users::Absent;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
+pub use reader::Reader;
 use roost_client::Credentials;
+pub use sdk::Sdk;
+pub use sign_up::Newcomers;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+pub use xmpp_pair::Talkers;
 
 use crate::history::History;
-use crate::lab::Servers;
-
-pub use absent::Absent;
-pub use circle::Circle;
-pub use newcomers::Newcomers;
-pub use pictures::{Photographer, Pictures};
-pub use reader::Reader;
-pub use sdk::Sdk;
-pub use talkers::Talkers;
+use crate::test_cluster::Servers;
 
 /// Longer than any fault and the recovery from it. A message that has not arrived after this time is lost.
 const PATIENCE: Duration = Duration::from_secs(240);
@@ -181,7 +180,7 @@ async fn play(stage: Arc<Stage>, cast: Vec<Credentials>) -> Result<Totals> {
         let (own, sending) = (Arc::clone(&stage), device.clone());
         tasks.spawn(async move { sender::play(&own, index, &sending).await });
         let own = Arc::clone(&stage);
-        tasks.spawn(async move { listener::play(&own, index, &device).await });
+        tasks.spawn(async move { receiver::play(&own, index, &device).await });
     }
     let (mut received, mut too_late) = (0, None);
     while let Some(ended) = tasks.join_next().await {

@@ -9,8 +9,8 @@ use tokio::time::{sleep, timeout};
 
 use super::PATIENCE;
 use crate::history::History;
-use crate::lab::Servers;
-use crate::witness::{Witness, drained};
+use crate::recording_client::{Witness, drained};
+use crate::test_cluster::Servers;
 
 /// Pause between two messages.
 const PAUSE: Duration = Duration::from_millis(100);

@@ -16,7 +16,7 @@ use roost_client::{Answer, Credentials, Status};
 use tokio::time::{Instant, sleep_until};
 
 use super::Stage;
-use crate::witness::Witness;
+use crate::recording_client::Witness;
 
 /// Maximum length of a body, in bytes.
 const BODY_BYTES_MAX: usize = 200;

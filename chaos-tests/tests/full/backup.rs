@@ -9,7 +9,7 @@ use futures::future::try_join_all;
 use rand::RngCore as _;
 use roost_chaos_tests::backups::Backups;
 use roost_chaos_tests::cli;
-use roost_chaos_tests::lab::{Lab, Setup};
+use roost_chaos_tests::test_cluster::{Lab, Setup};
 use roost_client::{Accounts, Client, SendOptions};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep};

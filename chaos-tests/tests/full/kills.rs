@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
-use roost_chaos_tests::lab::{Lab, Setup, within};
+use roost_chaos_tests::test_cluster::{Lab, Setup, within};
 use roost_chaos_tests::workload::{self, Plan};
 use tokio::time::sleep;
 

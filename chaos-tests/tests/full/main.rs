@@ -3,10 +3,10 @@
 //! Run by `cargo xtask test --full`. The binary under test comes from `ROOST_BIN`.
 
 mod backup;
+mod group_outage;
 mod kills;
 mod memory;
 mod openapi;
-mod outage;
-mod pushes;
+mod push_outage;
 mod saturation;
 mod trace;

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use futures::future::try_join_all;
 use roost_chaos_tests::cli::Cli;
-use roost_chaos_tests::lab::{Lab, Setup};
+use roost_chaos_tests::test_cluster::{Lab, Setup};
 
 const SENDERS: usize = 4;
 const RECIPIENTS_EACH: usize = 5;

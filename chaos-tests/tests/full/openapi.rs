@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::cli::{self, Cli};
-use roost_chaos_tests::lab::{Lab, Setup};
+use roost_chaos_tests::test_cluster::{Lab, Setup};
 use tokio::process::Command;
 
 /// The fuzzer does not expect that all calls which fit the schema succeed: a schema cannot say how long an encoded id may be.

@@ -11,8 +11,8 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use futures::future::try_join_all;
 use futures::stream::{FuturesUnordered, StreamExt as _};
-use roost_chaos_tests::lab::{Lab, Setup, until};
-use roost_chaos_tests::witness::{Witness, drained};
+use roost_chaos_tests::recording_client::{Witness, drained};
+use roost_chaos_tests::test_cluster::{Lab, Setup, until};
 use roost_client::Credentials;
 use tokio::time::Instant;
 

@@ -4,12 +4,12 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use roost_chaos_tests::cli::{self, Cli};
-use roost_chaos_tests::lab::{Lab, Setup, until};
+use roost_chaos_tests::test_cluster::{Lab, Setup, until};
 use roost_local::free_base_port;
 use serde_json::Value;
 
 use crate::dev::{nodes_are_gone, start};
-use crate::files::copy_tree;
+use crate::file_search::copy_tree;
 use crate::{ANN, BOB, LIMIT};
 
 fn urls(base_port: u16) -> Vec<String> {
@@ -167,7 +167,7 @@ async fn a_copied_data_directory_refuses_to_start() -> Result<()> {
 }
 
 async fn refused(config: &Path) -> Result<String> {
-    use roost_chaos_tests::lab::{binary, within};
+    use roost_chaos_tests::test_cluster::{binary, within};
     let mut node = tokio::process::Command::new(binary()?);
     node.arg("node")
         .arg("--config")

@@ -4,9 +4,10 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use roost_admin_client::{Admin, AdminError};
 use roost_chaos_tests::cli::{self, Cli};
-use roost_chaos_tests::lab::{Lab, Setup, until};
-use roost_client::{Admin, AdminError, Code, Credentials, Refusal};
+use roost_chaos_tests::test_cluster::{Lab, Setup, until};
+use roost_client::{Code, Credentials, Refusal};
 
 use crate::{ANN, BOB, LIMIT};
 

@@ -7,18 +7,18 @@ use std::process::Stdio;
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::channel::mpsc;
 use futures::future::try_join_all;
-use roost_chaos_tests::lab::{Certificate, Lab, Servers, Setup, until, within};
-use roost_chaos_tests::witness::Witness;
+use roost_chaos_tests::recording_client::Witness;
+use roost_chaos_tests::test_cluster::{Certificate, Lab, Servers, Setup, until, within};
 use roost_proto::peer::peer_client::PeerClient;
+use roost_proto::v1::client_frame::Frame as Say;
 use roost_proto::v1::messaging_client::MessagingClient;
-use roost_proto::v1::{
-    ClientFrame, Code, Hello, Ping, client_frame::Frame as Say, server_frame::Frame,
-};
+use roost_proto::v1::server_frame::Frame;
+use roost_proto::v1::{ClientFrame, Code, Hello, Ping};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
-use crate::strangers::{PREFACE, end_after};
+use crate::invalid_connections::{PREFACE, end_after};
 use crate::{ANN, BOB, LIMIT};
 
 /// Types of TLS records.

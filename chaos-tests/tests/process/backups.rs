@@ -7,7 +7,8 @@ use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
 use roost_chaos_tests::backups::Backups;
 use roost_chaos_tests::cli::{self, Output};
-use roost_chaos_tests::lab::{self, Lab, Setup, until, within};
+use roost_chaos_tests::test_cluster;
+use roost_chaos_tests::test_cluster::{Lab, Setup, until, within};
 use roost_client::{
     Accounts, AttachOptions, Client, Credentials, Cursor, Error, File, Incoming, OwnAccount,
     SendOptions,
@@ -96,7 +97,7 @@ pub(crate) async fn restore(lab: &mut Lab, backups: &Backups, options: &[&str]) 
 }
 
 fn objects(backups: &Backups, directory: &str) -> Result<Vec<PathBuf>> {
-    lab::files(&Path::new(&backups.location).join(directory))
+    test_cluster::files(&Path::new(&backups.location).join(directory))
 }
 
 /// Goal: what has waited comes back, what was removed since stays removed if the list says so, and a device misses no new message
@@ -210,7 +211,7 @@ async fn a_damaged_or_incomplete_backup_is_refused() -> Result<()> {
             );
             backups.restore(node, &[]).await?.expect(cli::REFUSED)?;
             ensure!(
-                lab::files(&node.data_dir())?.is_empty(),
+                test_cluster::files(&node.data_dir())?.is_empty(),
                 "something was written"
             );
         }
@@ -327,7 +328,7 @@ async fn a_backup_needs_the_secret_and_says_what_it_lacks() -> Result<()> {
         .expect(cli::OK)?;
 
     upload(&lab, &ann, FILE_BYTES + 1).await?;
-    for file in lab::files(&lab.cluster.node(1).data_dir().join("media"))? {
+    for file in test_cluster::files(&lab.cluster.node(1).data_dir().join("media"))? {
         fs::remove_file(file)?;
     }
     for code in [cli::UNAVAILABLE, cli::OK] {
@@ -543,7 +544,8 @@ async fn a_backup_in_a_bucket_restores_the_files_of_a_bucket() -> Result<()> {
 /// Goal: backups of earlier versions stay readable.
 #[tokio::test]
 async fn the_recorded_backup_is_restored() -> Result<()> {
-    let recorded = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/tests/recorded/backup-1");
+    let recorded =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/server/tests/golden/backup-1");
     let mut lab = Lab::prepare(setup(), |config| config)?;
     let backups = Backups {
         location: recorded.display().to_string(),

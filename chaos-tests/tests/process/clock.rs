@@ -4,11 +4,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::cli::{self, Cli};
-use roost_chaos_tests::lab::{Lab, Setup, until};
 use roost_chaos_tests::nemesis::clock::{self, Wrong};
-use roost_chaos_tests::witness::{Witness, drained};
+use roost_chaos_tests::recording_client::{Witness, drained};
+use roost_chaos_tests::test_cluster::{Lab, Setup, until};
 
-use crate::files::random_bodies;
+use crate::file_search::random_bodies;
 use crate::{ANN, BOB, CAROL, LIMIT};
 
 const WRONG: u16 = 3;

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::backups::Backups;
-use roost_chaos_tests::lab::{Lab, Setup, until, within};
-use roost_chaos_tests::witness::Witness;
+use roost_chaos_tests::recording_client::Witness;
+use roost_chaos_tests::test_cluster::{Lab, Setup, until, within};
 use roost_client::{SendOptions, Status};
 use serde_json::Value;
 use tokio::process::{Child, Command};

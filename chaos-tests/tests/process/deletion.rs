@@ -4,12 +4,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use roost_chaos_tests::lab::{Lab, Setup, until};
-use roost_chaos_tests::witness::{Witness, drained};
+use roost_chaos_tests::recording_client::{Witness, drained};
+use roost_chaos_tests::test_cluster::{Lab, Setup, until};
 use roost_client::Credentials;
 use tokio::time::{Instant, sleep};
 
-use crate::files::{Marks, random_bodies};
+use crate::file_search::{Marks, random_bodies};
 use crate::{ANN, BOB, LIMIT};
 
 const MESSAGES: usize = 20;

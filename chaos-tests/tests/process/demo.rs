@@ -3,7 +3,7 @@
 use std::process::Stdio;
 
 use anyhow::{Result, ensure};
-use roost_chaos_tests::lab::within;
+use roost_chaos_tests::test_cluster::within;
 use tokio::process::Command;
 
 use crate::LIMIT;

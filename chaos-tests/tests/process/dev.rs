@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::cli::{self, Cli};
-use roost_chaos_tests::lab::{binary, until, within};
+use roost_chaos_tests::test_cluster::{binary, until, within};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStderr, ChildStdout, Command};

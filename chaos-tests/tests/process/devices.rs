@@ -1,8 +1,8 @@
 //! Several devices of one user: an entry stays until each device has acknowledged it.
 
 use anyhow::{Context as _, Result, ensure};
-use roost_chaos_tests::lab::{Lab, Setup, within};
-use roost_chaos_tests::witness::{Witness, drained};
+use roost_chaos_tests::recording_client::{Witness, drained};
+use roost_chaos_tests::test_cluster::{Lab, Setup, within};
 use roost_client::{Credentials, Incoming, Status};
 
 use crate::{ANN, BOB, LIMIT};

@@ -16,8 +16,8 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{Rng as _, SeedableRng as _};
 use roost_chaos_tests::backups::Backups;
-use roost_chaos_tests::cli;
-use roost_chaos_tests::lab::{self, Lab, Setup, until, within};
+use roost_chaos_tests::test_cluster::{Lab, Setup, until, within};
+use roost_chaos_tests::{cli, test_cluster};
 use roost_client::wire::accounts::ChangeGroupRequest;
 use roost_client::{
     AttachOptions, Client, Credentials, File, Incoming, Options, SendOptions, Status,
@@ -265,7 +265,7 @@ impl World {
 
     /// Flips a bit of any object, or deletes it.
     fn damage(&mut self, repository: &Path) -> Result<()> {
-        let mut objects = lab::files(repository)?;
+        let mut objects = test_cluster::files(repository)?;
         objects.sort();
         let object = objects.choose(&mut self.chance).context("no object")?;
         let mut bytes = fs::read(object)?;
@@ -435,7 +435,7 @@ async fn listen(
 
 /// Kills the command as soon as it has written something. It may have finished by then.
 async fn kill_a_backup(backups: &Backups) -> Result<()> {
-    let objects = || lab::files(&Path::new(&backups.location).join("backups"));
+    let objects = || test_cluster::files(&Path::new(&backups.location).join("backups"));
     let (before, key) = (objects()?, backups.key_file.display().to_string());
     let words = [
         &["backup", &backups.location, "--key-file", &key],

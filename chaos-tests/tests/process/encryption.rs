@@ -6,12 +6,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
 use roost_chaos_tests::cli::{self, Cli};
-use roost_chaos_tests::lab::{Certificate, Lab, Setup, until, within};
-use roost_chaos_tests::witness::{Witness, drained};
+use roost_chaos_tests::recording_client::{Witness, drained};
+use roost_chaos_tests::test_cluster::{Certificate, Lab, Setup, until, within};
 use roost_client::{Client, Credentials, Options, Trust};
 
 use crate::dev::start;
-use crate::rolling::{BETWEEN, GRACE, Load, receive};
+use crate::rolling_restart::{BETWEEN, GRACE, Load, receive};
 use crate::{ANN, BOB, CAROL, LIMIT};
 
 /// Tokens in the format of `roost token`.

@@ -8,13 +8,13 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
 use roost_chaos_tests::history::Event;
-use roost_chaos_tests::lab::{Lab, Setup, device, within};
-use roost_chaos_tests::witness::{Witness, drained};
+use roost_chaos_tests::recording_client::{Witness, drained};
+use roost_chaos_tests::test_cluster::{Lab, Setup, device, within};
 use roost_client::{Options, Status};
 use tokio::time::{Instant, sleep};
 
 use crate::LIMIT;
-use crate::files::files;
+use crate::file_search::files;
 
 /// The numbers have no common prefix: table files shorten a key that begins like the one before it.
 const ERASED: &str = "+4915112345678";

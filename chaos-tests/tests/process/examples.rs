@@ -7,8 +7,8 @@ use std::process::Stdio;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
-use roost_chaos_tests::lab::{Lab, Setup, within};
-use roost_chaos_tests::witness::Witness;
+use roost_chaos_tests::recording_client::Witness;
+use roost_chaos_tests::test_cluster::{Lab, Setup, within};
 use roost_client::Trust;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -204,7 +204,7 @@ fn session_by_hand(credentials: &Path) -> Result<[String; 2]> {
 /// the enum in the schema with the first three cells of the table in `docs/PROTOCOL.md`. The number determines the class.
 #[test]
 fn the_table_of_codes_is_the_schemas_enum() -> Result<()> {
-    let schema = fs::read_to_string(project().join("proto/proto/roost/v1/messaging.proto"))?;
+    let schema = fs::read_to_string(project().join("proto/api/roost/v1/messaging.proto"))?;
     let (_, codes) = schema
         .split_once(CODES)
         .context("there is no enum of codes")?;
@@ -275,12 +275,12 @@ impl Python {
                 .context("this test needs a package registry that pip can reach")?;
         }
         fs::create_dir_all(&python.stubs)?;
-        let protoc = ["-m", "grpc_tools.protoc", "-I", "proto/proto"];
+        let protoc = ["-m", "grpc_tools.protoc", "-I", "proto/api"];
         run(Command::new(&python.binary)
             .args(protoc)
             .arg(format!("--python_out={}", python.stubs.display()))
             .arg(format!("--grpc_python_out={}", python.stubs.display()))
-            .arg("proto/proto/roost/v1/messaging.proto"))
+            .arg("proto/api/roost/v1/messaging.proto"))
         .await?;
         Ok(python)
     }

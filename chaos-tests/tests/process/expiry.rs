@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use roost_chaos_tests::lab::{Lab, Setup};
-use roost_chaos_tests::witness::{Witness, drained};
+use roost_chaos_tests::recording_client::{Witness, drained};
+use roost_chaos_tests::test_cluster::{Lab, Setup};
 use roost_client::{Incoming, Status};
 
 use crate::{ANN, BOB, LIMIT};
@@ -35,7 +35,7 @@ async fn an_expired_message_is_told_to_both_sides() -> Result<()> {
     let listener = Witness::listen(&lab.history, lab.anywhere(&bob), None)?;
     let (mut ids, mut skipped) = (Vec::new(), Vec::new());
     while ids.len() < 2 {
-        match roost_chaos_tests::lab::within(LIMIT, "an entry", listener.next()).await? {
+        match roost_chaos_tests::test_cluster::within(LIMIT, "an entry", listener.next()).await? {
             Some(Incoming::Delivery(delivery)) => ids.push(delivery.envelope.id),
             Some(Incoming::Skipped { first, last, .. }) => skipped.push((first, last)),
             other => anyhow::bail!("{other:?}"),

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
 use futures::future::try_join_all;
 use roost_chaos_tests::cli::{self, Cli, Output};
-use roost_chaos_tests::lab::{Lab, Setup, within};
+use roost_chaos_tests::test_cluster::{Lab, Setup, within};
 use roost_client::{Accounts, Answer, AttachOptions, Client, Incoming, SendOptions, Status};
 
 use crate::command_line::{column, stage};
@@ -41,7 +41,7 @@ async fn a_group_on_the_command_line() -> Result<()> {
     );
     let ticks = format!("delivered to 1 of 2: {BOB}\nread by 1 of 2: {BOB}\n");
     let asked = ["group", "ticks", "--as", ANN, group, &seq];
-    roost_chaos_tests::lab::until(LIMIT, "Bob's ticks", async || {
+    roost_chaos_tests::test_cluster::until(LIMIT, "Bob's ticks", async || {
         let shown = run(&cli, &asked).await?.stdout;
         Ok((shown == ticks).then_some(()))
     })

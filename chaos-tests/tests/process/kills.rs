@@ -7,14 +7,14 @@ use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
 use roost_chaos_tests::cli::{self, Cli, Running};
 use roost_chaos_tests::history::{ClientRun, Digest, Event, Place};
-use roost_chaos_tests::lab::{Lab, Setup, device, within};
-use roost_chaos_tests::witness::{Witness, drained};
+use roost_chaos_tests::recording_client::{Witness, drained};
+use roost_chaos_tests::test_cluster::{Lab, Setup, device, within};
 use roost_client::{Credentials, Incoming};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::ChildStdin;
 use tokio::sync::watch;
 
-use crate::{ANN, BOB, CAROL, LIMIT, text};
+use crate::{ANN, BOB, CAROL, LIMIT, text_corpus};
 
 /// Goal: a client can use any node. Method: every pair of nodes once.
 #[tokio::test]
@@ -151,7 +151,7 @@ async fn each_node_killed_in_turn_under_load() -> Result<()> {
     for (user, name) in [(BOB, "phone"), (BOB, "laptop"), (CAROL, "phone")] {
         listening.push(lab.add_device(user, name).await?);
     }
-    let text = Arc::new(text::lines(LINES * senders.len()).await?);
+    let text = Arc::new(text_corpus::lines(LINES * senders.len()).await?);
 
     let allowed = watch::Sender::new(0);
     let received = watch::Sender::new(0);

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 
 use anyhow::{Result, ensure};
-use roost_chaos_tests::lab::{Lab, Setup, until, within};
+use roost_chaos_tests::test_cluster::{Lab, Setup, until, within};
 use roost_client::{Client, SendOptions};
 use rustix::fs::{CWD, Mode, OFlags, mkfifoat};
 

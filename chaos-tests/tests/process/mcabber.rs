@@ -5,8 +5,8 @@ use std::process::Stdio;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
-use roost_chaos_tests::lab::{Lab, Setup, until};
-use roost_chaos_tests::witness::Witness;
+use roost_chaos_tests::recording_client::Witness;
+use roost_chaos_tests::test_cluster::{Lab, Setup, until};
 use roost_chaos_tests::xmpp::Account;
 use roost_client::{Accounts, AttachOptions, Client, Incoming, Trust, text_of};
 use tokio::process::Command;

@@ -9,9 +9,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::StreamExt as _;
 use prost::Message as _;
-use roost_chaos_tests::cli;
-use roost_chaos_tests::lab::{self, Lab, Setup, until, within};
+use roost_chaos_tests::test_cluster::{Lab, Setup, until, within};
 use roost_chaos_tests::xmpp::{Account, XmppClient};
+use roost_chaos_tests::{cli, test_cluster};
 use roost_client::{
     Accounts, AttachOptions, Client, Code, Credentials, Error, File, Incoming, Kind, SendOptions,
     file_of,
@@ -42,7 +42,7 @@ pub(crate) fn copies(lab: &Lab, nodes: &[u16]) -> Result<usize> {
     for k in nodes {
         let media = lab.cluster.node(*k).data_dir().join("media");
         if media.exists() {
-            count += lab::files(&media)?.len();
+            count += test_cluster::files(&media)?.len();
         }
     }
     Ok(count)

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use roost_chaos_tests::cli;
-use roost_chaos_tests::lab::{Lab, Setup, until, within};
+use roost_chaos_tests::test_cluster::{Lab, Setup, until, within};
 use roost_client::{Client, Code, SendOptions};
 
 use crate::{ANN, BOB, LIMIT};

@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::cli::{self, Cli};
-use roost_chaos_tests::lab::until;
+use roost_chaos_tests::test_cluster::until;
 use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
 

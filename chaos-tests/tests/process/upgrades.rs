@@ -2,8 +2,8 @@
 
 use anyhow::{Result, ensure};
 use roost_chaos_tests::cli::{self, Cli};
-use roost_chaos_tests::lab::{Lab, Setup, until};
 use roost_chaos_tests::nemesis::clock::{self, Wrong};
+use roost_chaos_tests::test_cluster::{Lab, Setup, until};
 
 use crate::LIMIT;
 
@@ -22,7 +22,7 @@ async fn the_level_does_not_rise_while_a_node_is_down() -> Result<()> {
     for k in 1..=3 {
         clock::prepare(&mut lab, k)?;
         let env = &mut lab.cluster.node_mut(k).overrides_mut().env;
-        env.insert("ROOST_SABOTAGE_NEXT_LEVEL".into(), "1".into());
+        env.insert("ROOST_FAILPOINT_NEXT_LEVEL".into(), "1".into());
     }
     lab.cluster.start_all()?;
     lab.cluster.wait_ready().await?;

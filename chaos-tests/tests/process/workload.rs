@@ -1,7 +1,7 @@
 //! Many users at once, without faults.
 
 use anyhow::{Result, ensure};
-use roost_chaos_tests::lab::{Lab, Setup};
+use roost_chaos_tests::test_cluster::{Lab, Setup};
 use roost_chaos_tests::workload::{self, Plan};
 
 use crate::{ANN, BOB, CAROL, LIMIT};

@@ -5,8 +5,8 @@ use std::process::Stdio;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
-use roost_chaos_tests::lab::{Lab, Setup, until, within};
-use roost_chaos_tests::witness::Witness;
+use roost_chaos_tests::recording_client::Witness;
+use roost_chaos_tests::test_cluster::{Lab, Setup, until, within};
 use roost_chaos_tests::xmpp::{Account, HEADER, XmppClient, attribute};
 use roost_client::{
     Accounts, AttachOptions, Client, Credentials, Incoming, Subscription, Trust, text_of,
@@ -163,7 +163,7 @@ async fn contacts_see_each_other() -> Result<()> {
     );
     let anns = add(&lab, &ann).await?;
     let bobs = add(&lab, &bob).await?;
-    let mut clients = python.command("chaos-tests/tests/process/people.py");
+    let mut clients = python.command("chaos-tests/tests/process/slixmpp_contacts.py");
     clients
         .env("ANN", &anns.password)
         .env("BOB", &bobs.password);

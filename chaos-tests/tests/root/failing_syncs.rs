@@ -4,13 +4,13 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::FutureExt as _;
-use roost_chaos_tests::lab::{Lab, Setup, until, within};
-use roost_chaos_tests::witness::{Pending, Witness, drained};
+use roost_chaos_tests::recording_client::{Pending, Witness, drained};
+use roost_chaos_tests::test_cluster::{Lab, Setup, until, within};
 use roost_client::Credentials;
 
-use crate::room::failure_mark;
-use crate::syncs::{Fault, failing_device};
-use crate::tools::run;
+use crate::sync_faults::{Fault, failing_device};
+use crate::system_commands::run;
+use crate::tmpfs::failure_mark;
 use crate::{ANN, BOB, INTERNAL, LIMIT};
 
 const MESSAGES: usize = 200;

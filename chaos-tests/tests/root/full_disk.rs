@@ -6,11 +6,11 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use futures::FutureExt as _;
 use futures::future::LocalBoxFuture;
-use roost_chaos_tests::lab::{Lab, Setup, until, within};
-use roost_chaos_tests::witness::{Pending, Witness, drained};
+use roost_chaos_tests::recording_client::{Pending, Witness, drained};
+use roost_chaos_tests::test_cluster::{Lab, Setup, until, within};
 use roost_client::{Answer, Code, Credentials, Refusal, Trouble};
 
-use crate::room::{Room, failure_mark};
+use crate::tmpfs::{Room, failure_mark};
 use crate::{ANN, BOB, CAROL, INTERNAL, LIMIT};
 
 const ROOM_MIB: u64 = 192;

@@ -2,13 +2,13 @@
 //!
 //! Without root these tests fail with a clear error. `cargo xtask test` skips them without root, and says so.
 
-mod disk;
 mod failing_syncs;
 mod full_disk;
+mod loop_device;
 mod power_loss;
-mod room;
-mod syncs;
-mod tools;
+mod sync_faults;
+mod system_commands;
+mod tmpfs;
 
 use std::time::Duration;
 

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::stream::{FuturesUnordered, StreamExt as _};
-use roost_chaos_tests::lab::{Lab, Setup};
-use roost_chaos_tests::witness::{Witness, drained};
+use roost_chaos_tests::recording_client::{Witness, drained};
+use roost_chaos_tests::test_cluster::{Lab, Setup};
 use roost_client::Credentials;
 use roost_local::Config;
 
-use crate::disk::{Disk, power_off};
+use crate::loop_device::{Disk, power_off};
 
 const ANN: &str = "+15550001";
 const USERS: [&str; 2] = ["+15550002", "+15550003"];

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use roost_proto::v1::{self, Code, client_frame, server_frame};
+use roost_api::v1::{self, Code, client_frame, server_frame};
 
 use super::server::{Server, Session, error, place, soon};
 use crate::{AttachOptions, Client, Cursor, Error, Event, Incoming};

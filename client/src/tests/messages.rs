@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use roost_proto::v1::{Code, Status};
+use roost_api::v1::{Code, Status};
 
 use super::server::{Server, error, gap, soon};
 use crate::{Client, Error, Options, SendHandle, SendOptions};

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::Stream;
-use roost_proto::v1::messaging_server::{Messaging, MessagingServer};
-use roost_proto::v1::{self, ClientFrame, ServerFrame, client_frame, server_frame};
+use roost_api::v1::messaging_server::{Messaging, MessagingServer};
+use roost_api::v1::{self, ClientFrame, ServerFrame, client_frame, server_frame};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};

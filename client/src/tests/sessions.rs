@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use roost_proto::v1::{self, Code, Epoch, client_frame, server_frame};
+use roost_api::v1::{self, Code, Epoch, client_frame, server_frame};
 use tokio::net::TcpListener;
 
 use super::server::{Server, options, soon};

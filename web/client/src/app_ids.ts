@@ -1,4 +1,4 @@
-/** The ids that an app has for its own users and groups, as ids of Roost. See docs/APPS.md; `node/src/app_ids.rs` has the same encoding. */
+/** The ids that an app has for its own users and groups, as ids of Roost. See docs/APPS.md; `node/base/src/app_ids.rs` has the same encoding. */
 
 import { sha256 } from '@noble/hashes/sha2.js'
 import { bytesToHex } from '@noble/hashes/utils.js'

@@ -1,8 +1,8 @@
-/** The table of situations in `proto/situations.json`, which also explains the steps. The Rust client plays it, too. */
+/** The table of situations in `proto/conformance.json`, which also explains the steps. The Rust client plays it, too. */
 
 import assert from 'node:assert/strict'
 import { test } from 'node:test'
-import table from '../../../proto/situations.json' with { type: 'json' }
+import table from '../../../proto/conformance.json' with { type: 'json' }
 import type { Roost } from '../src/client.js'
 import { textOf } from '../src/core/body.js'
 import { ROOST_CHAT } from '../src/core/store.js'

@@ -16,7 +16,7 @@ use anyhow::{Context as _, Error, Result, anyhow, bail, ensure};
 use clap::Parser;
 use roost_chaos_tests::checker;
 use roost_chaos_tests::history::{Device, Event, History};
-use roost_chaos_tests::lab::{Certificate, Servers, until, within};
+use roost_chaos_tests::test_cluster::{Certificate, Servers, until, within};
 use roost_chaos_tests::workload::{Load, Plan};
 use roost_client::{Credentials, Trust};
 use serde_json::Value;

@@ -4,7 +4,7 @@
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use super::program::{Sent, Shown, Stored};
+use super::subprocess::{Sent, Shown, Stored};
 use super::text;
 use crate::history::{ClientRun, Device, Digest, Event, History, Place, Tick};
 

@@ -4,7 +4,7 @@
 //! progress: a restart must not rescue an SDK that does not reconnect by itself.
 
 mod mirror;
-mod program;
+mod subprocess;
 
 use std::fmt;
 use std::time::Duration;
@@ -13,18 +13,18 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures::future::LocalBoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
+use mirror::Mirror;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use roost_client::{Answer, Credentials, Status};
+use subprocess::{Process, Program};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::PATIENCE;
 use crate::history::History;
-use crate::lab::{Lab, Servers, device};
-use crate::witness::{Witness, drained};
-use mirror::Mirror;
-use program::{Process, Program};
+use crate::recording_client::{Witness, drained};
+use crate::test_cluster::{Lab, Servers, device};
 
 /// Pause between two turns, in each of which both users write one message.
 const PAUSE: Duration = Duration::from_millis(200);

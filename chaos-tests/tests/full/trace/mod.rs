@@ -1,8 +1,8 @@
 //! Traces every system call of three real nodes: no answer leaves before its data is on the disk.
 
-mod calls;
 mod grpc;
 mod rules;
+mod syscalls;
 
 use std::fs;
 use std::path::PathBuf;
@@ -10,10 +10,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use roost_chaos_tests::lab::{Lab, Setup};
-use roost_chaos_tests::witness::{Witness, drained};
+use roost_chaos_tests::recording_client::{Witness, drained};
+use roost_chaos_tests::test_cluster::{Lab, Setup};
 use roost_local::{Config, Overrides};
-
 use rules::{NodeTrace, Ports};
 
 const ANN: &str = "+15550001";
@@ -94,7 +93,7 @@ async fn trace(env: &[(&str, &str)]) -> Result<rules::Seen> {
                 client: node.client_address().port(),
                 peer: node.peer_address().port(),
             };
-            let calls = calls::parse(&text);
+            let calls = syscalls::parse(&text);
             Ok(NodeTrace::new(node.name(), ports, calls, &lab.key_log()))
         })
         .collect::<Result<_>>()?;

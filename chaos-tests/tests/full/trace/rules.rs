@@ -4,7 +4,8 @@ use std::collections::HashMap;
 
 use anyhow::{Result, ensure};
 use prost::Message as _;
-use roost_chaos_tests::traffic::{self, End, KeyLog};
+use roost_chaos_tests::peer_capture;
+use roost_chaos_tests::peer_capture::{End, KeyLog};
 use roost_proto::peer::Frame;
 use roost_proto::peer::message::Message;
 use roost_proto::peer::raft_request::Body;
@@ -13,8 +14,8 @@ use roost_proto::peer::response::Response;
 use roost_proto::v1::server_frame::Frame as ServerMessage;
 use roost_proto::v1::{ServerFrame, Status};
 
-use super::calls::Call;
 use super::grpc::Direction;
+use super::syscalls::Call;
 
 /// Part of every error about a missing sync.
 pub(super) const NOT_SYNCED: &str = "left before it was synced";
@@ -65,15 +66,15 @@ struct Asked {
 struct Encrypted {
     /// Identifies the connection. Known once its caller has sent something.
     random: Option<[u8; 32]>,
-    received: traffic::Direction,
-    sent: traffic::Direction,
+    received: peer_capture::Direction,
+    sent: peer_capture::Direction,
 }
 
 impl Encrypted {
     /// The data that a call has sent or received on a connection that another node opened.
     fn data(&mut self, sent: bool, bytes: &[u8], keys: &KeyLog) -> Vec<u8> {
         if !sent && self.random.is_none() {
-            self.random = traffic::random(bytes);
+            self.random = peer_capture::random(bytes);
         }
         let random = self.random;
         let keys = |from| move || keys.keys(&random?, from);

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use roost_chaos_tests::lab::{Lab, Setup};
+use roost_chaos_tests::test_cluster::{Lab, Setup};
 use roost_client::Credentials;
 use roost_proto::accounts::{ChangeGroupRequest, CreateGroupRequest, DeleteAccountRequest};
 use roost_proto::v1::Code;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
-use roost_chaos_tests::lab::{Lab, Setup};
+use roost_chaos_tests::test_cluster::{Lab, Setup};
 use roost_chaos_tests::xmpp::XmppClient;
 use roost_proto::accounts::{ListDevicesRequest, RequestPinRequest};
 use roost_proto::v1::Ping;

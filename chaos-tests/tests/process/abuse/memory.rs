@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
-use roost_chaos_tests::lab::{Lab, Setup};
+use roost_chaos_tests::test_cluster::{Lab, Setup};
 use roost_chaos_tests::xmpp::HEADER;
 use roost_client::Credentials;
 use roost_proto::accounts::{GetProfilesRequest, ListDevicesRequest, Profile};
@@ -29,7 +29,7 @@ use super::budgets::{links, upload};
 use super::requests::PROTOCOL;
 use super::wire::{self, Duplex, Grpc, exchange, frame, framed, websocket_frame};
 use super::{accounts, hello, log_in_xmpp, people, send_texts, start};
-use crate::strangers::PREFACE;
+use crate::invalid_connections::PREFACE;
 
 /// The limits of `docs/SECURITY.md` for a hostile connection with at most one session, in KiB.
 const STRANGER_KIB_MAX: u64 = 2 << 10;

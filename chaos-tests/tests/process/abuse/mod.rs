@@ -5,7 +5,7 @@
 
 mod amplification;
 mod budgets;
-mod crowds;
+mod legitimate_load;
 mod memory;
 mod oracle;
 mod recipients;
@@ -16,14 +16,13 @@ use std::time::SystemTime;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use roost_chaos_tests::lab::{Lab, Setup};
-use roost_chaos_tests::phones::Phones;
+use roost_chaos_tests::sms_inbox::Phones;
+use roost_chaos_tests::test_cluster::{Lab, Setup};
 use roost_chaos_tests::xmpp::{Account, XmppClient, attribute};
 use roost_client::{Accounts, Credentials};
 use roost_proto::accounts::{ChangeGroupRequest, CreateGroupRequest};
 use roost_proto::v1::server_frame::Frame;
 use roost_proto::v1::{self, Attach, Hello, client_frame};
-
 use wire::{Grpc, Session};
 
 /// Starts one node that can send SMS. Unlike in other tests, its message rates are in force.

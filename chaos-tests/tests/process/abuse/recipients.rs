@@ -1,7 +1,7 @@
 //! Nothing that one user sends keeps the messages of others from their recipient.
 
 use anyhow::{Result, ensure};
-use roost_chaos_tests::lab::Setup;
+use roost_chaos_tests::test_cluster::Setup;
 use roost_chaos_tests::xmpp::{XmppClient, attribute};
 use roost_proto::accounts::CreateGroupRequest;
 use roost_proto::v1::Subscription;

@@ -14,7 +14,7 @@ use prost_reflect::{
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
-use roost_chaos_tests::lab::files;
+use roost_chaos_tests::test_cluster::files;
 
 pub(super) static PROTOCOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(roost_proto::CLIENT_DESCRIPTORS).expect("valid descriptors")
@@ -189,14 +189,14 @@ pub(super) fn normalize(message: &mut DynamicMessage) {
 
 /// Returns the text of all source files in a directory of the node.
 fn sources(directory: &str) -> Result<String> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/src");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node");
     let texts = files(&root.join(directory))?.into_iter();
     Ok(texts.map(fs::read_to_string).collect::<Result<_, _>>()?)
 }
 
 /// Returns the paths of all HTTP routes, with their `{parameters}`.
 pub(super) fn routes() -> Result<BTreeSet<String>> {
-    let sources = sources("edge")?;
+    let sources = sources("server/src/edge")?;
     let routes = sources.split(".route(").skip(1).filter_map(|rest| {
         let path = rest.trim_start().strip_prefix('"')?;
         Some(path.split('"').next()?.to_owned())
@@ -206,7 +206,7 @@ pub(super) fn routes() -> Result<BTreeSet<String>> {
 
 /// Returns the namespaces and names of all XML elements that the node's sources mention.
 pub(super) fn elements() -> Result<BTreeSet<(String, String)>> {
-    let sources = sources("xmpp")?;
+    let sources = sources("xmpp/src")?;
     let quoted = |text: &str| Some(text.split_once('"')?.0.to_owned());
     let elements = sources.split("ns::").skip(1).filter_map(|rest| {
         let (constant, rest) = rest.split_once(", \"")?;

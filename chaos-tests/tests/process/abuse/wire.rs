@@ -10,7 +10,7 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
 use prost::Message;
-use roost_chaos_tests::lab::{Lab, within};
+use roost_chaos_tests::test_cluster::{Lab, within};
 use roost_client::{Credentials, Trust};
 use roost_proto::v1::{self, ClientFrame, Hello, ServerFrame, client_frame, server_frame};
 use rustls::pki_types::pem::PemObject as _;

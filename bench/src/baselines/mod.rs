@@ -1,0 +1,237 @@
+//! Other systems under the same loads. They are started here on loopback from their Debian packages, and measured like Roost.
+
+mod ejabberd;
+mod erlang;
+mod jetstream;
+mod nginx;
+mod prosody;
+mod rabbitmq;
+mod roost_xmpp;
+mod strace;
+mod system;
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use system::System;
+
+use crate::generators::Fleet;
+use crate::load::{Choice, Load, Order, Pace, Sends};
+use crate::measurements::Run;
+use crate::plan::{Plan, Row};
+use crate::progress;
+use crate::scenarios::files::Web;
+use crate::scenarios::{files, idle_sessions, offline_accept, online_delivery, reconnect_storm};
+use crate::target::Target;
+use crate::users::Users;
+use crate::window::Window;
+use crate::wire::Protocol;
+
+/// The time before sync calls are counted, and how long they are counted.
+const BEFORE_TRACE: Duration = Duration::from_millis(100);
+const TRACED: Duration = Duration::from_secs(3);
+/// The users that send and receive while sync calls are counted.
+const TRACED_SENDER: Users = Users::new(
+    online_delivery::SENDERS.first + online_delivery::SENDERS.count,
+    1,
+);
+const TRACED_RECIPIENT: Users = Users::new(offline_accept::RECIPIENTS.count, 1);
+const TRACED_BODY_BYTES: usize = 256;
+
+/// A system to compare with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Rival {
+    JetStream,
+    Nginx,
+    Ejabberd,
+    Prosody,
+    /// With this number of queues.
+    RabbitMq(u32),
+    /// Not a rival, but measured like one.
+    RoostXmpp,
+    /// The same with encrypted clients.
+    RoostXmppTls,
+}
+
+impl Rival {
+    pub(crate) const ALL: [Self; 8] = [
+        Self::RoostXmpp,
+        Self::RoostXmppTls,
+        Self::JetStream,
+        Self::Nginx,
+        Self::Ejabberd,
+        Self::Prosody,
+        Self::RabbitMq(1),
+        Self::RabbitMq(64),
+    ];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::JetStream => "nats-jetstream-r3",
+            Self::Nginx => "nginx",
+            Self::Ejabberd => "ejabberd-3-nodes",
+            Self::Prosody => "prosody",
+            Self::RabbitMq(1) => "rabbitmq-r3-1-queue",
+            Self::RabbitMq(_) => "rabbitmq-r3-64-queues",
+            Self::RoostXmpp => "roost-xmpp",
+            Self::RoostXmppTls => "roost-xmpp-tls",
+        }
+    }
+
+    /// Whether this row is measured for this system.
+    pub(crate) fn has(self, row: Row) -> bool {
+        match self {
+            Self::JetStream => row == Row::A && !jetstream::is_too_old(),
+            Self::RabbitMq(_) => row == Row::A,
+            Self::RoostXmppTls => row == Row::C,
+            Self::Nginx => row == Row::L,
+            Self::Ejabberd | Self::Prosody | Self::RoostXmpp => {
+                matches!(row, Row::A | Row::B | Row::C | Row::D)
+            }
+        }
+    }
+
+    /// What the system promises when it reports a message as accepted.
+    fn accepted(self) -> &'static str {
+        match self {
+            Self::JetStream => "PubAck: synced on a majority",
+            Self::Nginx => "201: in a file, not synced",
+            Self::Ejabberd => "XEP-0198 ack: in the tables of the sender's node, not synced",
+            Self::Prosody => "XEP-0198 ack: in the recipient's file, not synced",
+            Self::RabbitMq(_) => "publisher confirm: synced on a majority",
+            Self::RoostXmpp | Self::RoostXmppTls => "XEP-0198 ack: synced on a majority",
+        }
+    }
+
+    /// Measures a row once, with an empty system.
+    ///
+    /// # Errors
+    /// When the system does not start, or a generator fails.
+    pub(crate) async fn run(self, row: Row, plan: &Plan) -> Result<Run> {
+        let system = self.start(row, plan).await?;
+        let target = Target {
+            name: self.name(),
+            rival: self.protocol(),
+            servers: system.servers.clone(),
+            certificate: None,
+            pids: system.pids(),
+        };
+        match row {
+            Row::C => idle_sessions::measure(&target, plan).await,
+            Row::D => reconnect_storm::measure(&target, plan).await,
+            Row::L => {
+                let web = Web {
+                    servers: target.servers,
+                    pids: target.pids,
+                    has_users: false,
+                };
+                files::measure(&Arc::new(web), plan).await
+            }
+            _ => self.messages(row, &target, plan).await,
+        }
+    }
+
+    async fn messages(self, row: Row, target: &Target, plan: &Plan) -> Result<Run> {
+        let say = |what: &str| progress::show(row.name(), &format!("{}: {what}", self.name()));
+        say(match row {
+            Row::B => "a message counts when its receiver has it",
+            _ => self.accepted(),
+        });
+        let syncs = self.count_syncs(target).await?;
+        let verdict = if syncs < 1.0 {
+            "does not sync before it answers"
+        } else {
+            "syncs before it answers"
+        };
+        say(&format!("{verdict} ({syncs:.1} calls a message)"));
+        let loads = match row {
+            Row::B => online_delivery::loads(plan).to_vec(),
+            _ => vec![(
+                "",
+                offline_accept::load(self.recipients(offline_accept::RECIPIENTS), plan),
+            )],
+        };
+        let mut run = Run::default();
+        for (prefix, load) in loads {
+            let window = Window::open(row.name(), target, load, plan).await?;
+            let mut counted = window.measure().await?;
+            counted.run.add(
+                "written to disk, all nodes",
+                "bytes per message",
+                counted.written_bytes as f64 / counted.outcome.done as f64,
+            );
+            run.extend(prefix, counted.run);
+        }
+        run.add("sync calls, one message at a time", "per message", syncs);
+        run.add("under way, a sender", "messages", plan.window as f64);
+        Ok(run)
+    }
+
+    async fn start(self, row: Row, plan: &Plan) -> Result<System> {
+        let directory: &Path = &plan.data.join(self.name());
+        let receivers = match row {
+            Row::B => online_delivery::RECEIVERS,
+            _ => offline_accept::RECIPIENTS,
+        };
+        let accounts = [
+            online_delivery::SENDERS,
+            receivers,
+            TRACED_SENDER,
+            TRACED_RECIPIENT,
+        ];
+        match self {
+            Self::JetStream => jetstream::start(directory).await,
+            Self::Nginx => nginx::start(directory).await,
+            Self::Ejabberd => ejabberd::start(directory, &accounts).await,
+            Self::Prosody => prosody::start(directory, &accounts).await,
+            Self::RabbitMq(queues) => rabbitmq::start(directory, queues).await,
+            Self::RoostXmpp => roost_xmpp::start(directory, plan, &accounts).await,
+            Self::RoostXmppTls => {
+                let mut plan = plan.clone();
+                plan.tls = true;
+                roost_xmpp::start(directory, &plan, &accounts).await
+            }
+        }
+    }
+
+    /// How messages are sent. `None`: there are none.
+    fn protocol(self) -> Option<Protocol> {
+        Some(match self {
+            Self::JetStream => Protocol::Nats,
+            Self::Ejabberd | Self::Prosody | Self::RoostXmpp | Self::RoostXmppTls => Protocol::Xmpp,
+            Self::RabbitMq(_) => Protocol::Amqp,
+            Self::Nginx => return None,
+        })
+    }
+
+    /// RabbitMQ's recipients are queues, not users.
+    fn recipients(self, users: Users) -> Users {
+        match self {
+            Self::RabbitMq(queues) => Users::new(0, queues),
+            _ => users,
+        }
+    }
+
+    /// Sync calls per message, with one sender and one message in flight. A system that syncs before it answers makes
+    /// at least one call for each message.
+    async fn count_syncs(self, target: &Target) -> Result<f64> {
+        let load = Load::Sends(Sends {
+            senders: TRACED_SENDER,
+            recipients: self.recipients(TRACED_RECIPIENT),
+            choice: Choice::Any,
+            body_bytes: TRACED_BODY_BYTES,
+            pace: Pace::Window(1),
+            messages: None,
+        });
+        let mut fleet = Fleet::start(target, load, 1).await?;
+        fleet.order(Order::Go).await?;
+        fleet.run_for(BEFORE_TRACE, |_, _| ()).await?;
+        let trace = strace::Trace::of(&target.pids).await?;
+        fleet.order(Order::Measure).await?;
+        fleet.run_for(TRACED, |_, _| ()).await?;
+        let messages = fleet.stop().await?.done;
+        Ok(trace.end().await? as f64 / messages.max(1) as f64)
+    }
+}

@@ -1,0 +1,102 @@
+//! A running rival: its processes, its data, and its addresses.
+
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use tokio::net::TcpStream;
+use tokio::process::{Child, Command};
+
+use crate::roost::Roost;
+
+/// Between two attempts to connect while a rival starts.
+pub(super) const POLL: Duration = Duration::from_millis(100);
+pub(super) const READY_WITHIN: Duration = Duration::from_secs(60);
+/// Time-out until killed processes have ended.
+const GONE_WITHIN: Duration = Duration::from_secs(10);
+
+/// The processes and data of a rival. Dropping it kills the processes and removes the data.
+pub(super) struct System {
+    pub(super) directory: PathBuf,
+    /// `host:port` each. For TLS followed by a space and the file of the certificate to trust.
+    pub(super) servers: Vec<String>,
+    children: Vec<Child>,
+    /// A cluster of Roost instead of `children`.
+    pub(super) roost: Option<Roost>,
+}
+
+impl System {
+    /// Empties the directory. No process runs yet.
+    pub(super) fn new(directory: &Path) -> Result<Self> {
+        if directory.exists() {
+            fs::remove_dir_all(directory)?;
+        }
+        fs::create_dir_all(directory)?;
+        Ok(Self {
+            directory: fs::canonicalize(directory)?,
+            servers: Vec::new(),
+            children: Vec::new(),
+            roost: None,
+        })
+    }
+
+    pub(super) fn pids(&self) -> Vec<u32> {
+        match &self.roost {
+            Some(roost) => roost.target().pids,
+            None => self.children.iter().filter_map(Child::id).collect(),
+        }
+    }
+
+    /// Starts a process of this system. Its output goes to `NAME.log`.
+    pub(super) fn spawn(&mut self, name: &str, command: &mut Command) -> Result<()> {
+        let log = fs::File::create(self.directory.join(name).with_extension("log"))?;
+        let child = command
+            .current_dir(&self.directory)
+            .stdin(Stdio::null())
+            .stdout(log.try_clone()?)
+            .stderr(log)
+            .kill_on_drop(true)
+            .spawn()
+            .with_context(|| {
+                format!("cannot start {name}; `cargo xtask bench --peers` installs it")
+            })?;
+        self.children.push(child);
+        Ok(())
+    }
+
+    /// Returns when all servers listen.
+    pub(super) async fn wait_open(&mut self) -> Result<()> {
+        let deadline = Instant::now() + READY_WITHIN;
+        for server in &self.servers {
+            while let Err(error) = TcpStream::connect(server).await {
+                for child in &mut self.children {
+                    let ended = child.try_wait()?;
+                    ensure!(ended.is_none(), "a process ended: {ended:?}");
+                }
+                if Instant::now() > deadline {
+                    bail!("no process listens on {server}: {error}");
+                }
+                tokio::time::sleep(POLL).await;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for System {
+    fn drop(&mut self) {
+        // A process that has ended needs no signal.
+        self.children
+            .iter_mut()
+            .for_each(|child| drop(child.start_kill()));
+        let deadline = Instant::now() + GONE_WITHIN;
+        let lives = |child: &mut Child| matches!(child.try_wait(), Ok(None));
+        while self.children.iter_mut().any(lives) && Instant::now() < deadline {
+            thread::sleep(POLL);
+        }
+        // Files that are left only use disk space, and the next run in this directory removes them.
+        drop(fs::remove_dir_all(&self.directory));
+    }
+}

@@ -1,0 +1,120 @@
+//! Row K: messages to groups whose members are all online: what a delivery costs beside one from person to person, how long the last
+//! member waits, and what others notice of a large busy group.
+
+use anyhow::{Context as _, Result};
+
+use super::fairness;
+use crate::generators::Fleet;
+use crate::load::{Groups, Load, Order, Outcome, Pace};
+use crate::measurements::Run;
+use crate::plan::Plan;
+use crate::progress;
+use crate::roost::Roost;
+use crate::users::Users;
+use crate::window::Window;
+
+/// The members of all groups of one measurement. Each has its own, so that their queues begin empty.
+const MEMBERS: u32 = 1_000;
+const SIZES: [u32; 3] = [10, 100, 1_000];
+const BODY_BYTES: usize = 256;
+/// Messages that each group has in flight at saturation: about 5,000 deliveries, whatever the size.
+const WINDOW: usize = 5;
+/// Deliveries a second of all groups together, far from saturation.
+const PER_SECOND: f64 = 1_000.0;
+/// Messages a second in the busy group, each to 999 people.
+const BUSY_PER_SECOND: f64 = 2.0;
+/// The first users of the groups.
+const FIRST: u32 = 10_000;
+
+pub(super) async fn run(plan: &Plan) -> Result<Run> {
+    let roost = Roost::start(plan, plan.shards).await?;
+    let mut measured = 0;
+    let mut next = || {
+        measured += 1;
+        Users::new(FIRST + measured * MEMBERS, MEMBERS)
+    };
+    let mut run = Run::default();
+
+    let alone = Groups {
+        is_shared: false,
+        ..groups(next(), SIZES[0], Pace::Window(WINDOW * 9))
+    };
+    let (one_to_one, _) = measure(&roost, alone, 1, plan).await?;
+    let deliveries = "deliveries per server CPU-second";
+    run.add(format!("one to one: {deliveries}"), "1/CPU-s", one_to_one);
+    for size in SIZES {
+        let others = size - 1;
+        let busy = groups(next(), size, Pace::Window(WINDOW));
+        let (per_cpu, _) = measure(&roost, busy, others, plan).await?;
+        run.add(
+            format!("groups of {size}: {deliveries}"),
+            "1/CPU-s",
+            per_cpu,
+        );
+        run.add(
+            format!("groups of {size}: of those one to one"),
+            "times",
+            per_cpu / one_to_one,
+        );
+        let rate = PER_SECOND / f64::from(others);
+        let calm = groups(next(), size, Pace::PerSecond(rate));
+        let (_, outcome) = measure(&roost, calm, others, plan).await?;
+        run.add(
+            format!("groups of {size}: accepted to last member p99"),
+            "ms",
+            outcome.last_member.quantile_ms(0.99),
+        );
+    }
+    run.extend("", beside_busy_group(&roost, next(), plan).await?);
+    roost.stop().await?;
+    Ok(run)
+}
+
+/// The latency of other people's messages, first alone, and then beside a busy group of these members.
+async fn beside_busy_group(roost: &Roost, members: Users, plan: &Plan) -> Result<Run> {
+    roost.add(fairness::SENDERS).await?;
+    roost.add(fairness::RECEIVERS).await?;
+    roost.add(members).await?;
+    let alone = fairness::measure(roost, 0, plan).await?;
+    progress::show("K", "a large group becomes busy");
+    let busy = Load::Groups(groups(
+        members,
+        members.count,
+        Pace::PerSecond(BUSY_PER_SECOND),
+    ));
+    let mut busy = Fleet::start(&roost.target(), busy, 1).await?;
+    busy.order(Order::Go).await?;
+    let beside = fairness::measure(roost, 1, plan).await?;
+    busy.stop().await?;
+    let [alone_ms, beside_ms] = [alone, beside].map(|one| one.delivered.quantile_ms(0.99));
+    let mut run = Run::default();
+    run.add("others' delivered p99", "ms", alone_ms);
+    run.add("others' delivered p99 beside a busy group", "ms", beside_ms);
+    Ok(run)
+}
+
+fn groups(members: Users, size: u32, pace: Pace) -> Groups {
+    Groups {
+        members,
+        size,
+        is_shared: true,
+        body_bytes: BODY_BYTES,
+        pace,
+    }
+}
+
+/// Returns the deliveries per CPU-second of the nodes, each message being `others` deliveries.
+async fn measure(
+    roost: &Roost,
+    groups: Groups,
+    others: u32,
+    plan: &Plan,
+) -> Result<(f64, Outcome)> {
+    roost.add(groups.members).await?;
+    let target = roost.target();
+    let window = Window::open("K", &target, Load::Groups(groups), plan).await?;
+    let counted = window.measure().await?;
+    let messages = counted.run.get("per server CPU-second");
+    let messages = messages.context("a window has this figure")?;
+    Ok((messages * f64::from(others), counted.outcome))
+}

@@ -1,0 +1,80 @@
+//! Row C: what an attached session costs that does nothing.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+
+use crate::generators::Fleet;
+use crate::load::{Load, Order};
+use crate::measurements::Run;
+use crate::plan::Plan;
+use crate::procfs::usage;
+use crate::progress;
+use crate::roost::Roost;
+use crate::target::Target;
+use crate::users::Users;
+
+/// Lets the servers finish work that is left from before.
+const REST: Duration = Duration::from_secs(5);
+
+pub(super) async fn run(plan: &Plan) -> Result<Run> {
+    let roost = Roost::start(plan, plan.shards).await?;
+    roost.add(users(plan)).await?;
+    let run = measure(&roost.target(), plan).await?;
+    roost.stop().await?;
+    Ok(run)
+}
+
+/// The users that are connected.
+pub(crate) fn users(plan: &Plan) -> Users {
+    Users::new(0, if plan.quick { 2_000 } else { 10_000 })
+}
+
+/// What the system uses for sessions that do nothing.
+///
+/// # Errors
+/// When a server or a generator fails.
+pub(crate) async fn measure(target: &Target, plan: &Plan) -> Result<Run> {
+    let (users, pids) = (users(plan), &target.pids);
+    let sessions = users.count;
+    tokio::time::sleep(REST).await;
+    let before = usage(pids)?;
+    let start = Instant::now();
+    let mut fleet = Fleet::start(target, Load::Idle(users), plan.processes).await?;
+    let opened = start.elapsed();
+    let open = usage(pids)?;
+    progress::show(
+        "C",
+        &format!("{sessions} sessions are open after {opened:.1?}"),
+    );
+    fleet.order(Order::Go).await?;
+    fleet.run_for(REST, |_, _| ()).await?;
+    let rested = usage(pids)?;
+    fleet.run_for(plan.measured(), |_, _| ()).await?;
+    let after = usage(pids)?;
+    fleet.stop().await?;
+
+    let count = f64::from(sessions);
+    let grown = after.memory_bytes.saturating_sub(before.memory_bytes);
+    let login = open.cpu - before.cpu;
+    let idle = after.cpu - rested.cpu;
+    let mut run = Run::default();
+    run.add("memory of a session", "bytes", grown as f64 / count);
+    run.add(
+        "processor of a login",
+        "ms",
+        login.as_secs_f64() * 1000.0 / count,
+    );
+    run.add(
+        "logins per server CPU-second",
+        "logins/CPU-s",
+        count / login.as_secs_f64(),
+    );
+    run.add(
+        "processor while idle, all nodes",
+        "cores",
+        idle.as_secs_f64() / plan.measured().as_secs_f64(),
+    );
+    run.add("sessions", "sessions", count);
+    Ok(run)
+}

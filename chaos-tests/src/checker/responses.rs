@@ -1,0 +1,126 @@
+//! Checks answers: repeated ids get the same answer, and each refusal has a fitting code.
+
+use super::history_index::{Answer, Facts, Message};
+use super::{MessageKey, Violation};
+
+/// Final refusals of a send: a retry does not help.
+const FINAL: [&str; 10] = [
+    "NOT_FOUND",
+    "QUEUE_FULL",
+    "SENDER_QUOTA",
+    "TOO_LARGE",
+    "INVALID",
+    "ALREADY_ANSWERED",
+    "ID_TOO_OLD",
+    "UNAUTHENTICATED",
+    "DISPLACED",
+    "NOT_DELIVERED",
+];
+
+/// Refusals that ask for a retry under the same id.
+const RETRYABLE: [&str; 8] = [
+    "OVERLOADED",
+    "DISK_LOW",
+    "UNAVAILABLE",
+    "POSITION_GAP",
+    "UNKNOWN_CHAIN",
+    "CLOCK_AHEAD",
+    "GO_ELSEWHERE",
+    "SLOW_CONSUMER",
+];
+
+pub(super) fn check(facts: &Facts) -> Vec<Violation> {
+    let mut found = Vec::new();
+    for (key, message) in &facts.messages {
+        found.extend(same(key, message));
+        found.extend(fitting(facts, key, message));
+    }
+    found
+}
+
+fn same(key: &MessageKey, message: &Message) -> Option<Violation> {
+    let mut finals = message
+        .answers
+        .iter()
+        .map(|(_, answer)| answer)
+        .filter(|answer| is_final(answer));
+    let first = finals.next()?;
+    let then = finals.find(|answer| *answer != first)?;
+    Some(Violation::TwoAnswers {
+        message: key.clone(),
+        first: shown(first),
+        then: shown(then),
+    })
+}
+
+/// `ALREADY_ANSWERED` refers to an earlier final answer that the server no longer has. `NOT_FOUND` holds only until the
+/// recipient has an account.
+fn is_final(answer: &Answer) -> bool {
+    match answer {
+        Answer::Accepted(_) => true,
+        Answer::Refused { code, retryable } => {
+            !retryable && !["ALREADY_ANSWERED", "NOT_FOUND"].contains(&code.as_str())
+        }
+    }
+}
+
+fn shown(answer: &Answer) -> String {
+    match answer {
+        Answer::Accepted(place) => format!("accepted at {place}"),
+        Answer::Refused { code, .. } => code.clone(),
+    }
+}
+
+fn fitting<'a>(
+    facts: &'a Facts,
+    key: &'a MessageKey,
+    message: &'a Message,
+) -> impl Iterator<Item = Violation> + 'a {
+    message.answers.iter().filter_map(move |(_, answer)| {
+        let Answer::Refused { code, retryable } = answer else {
+            return None;
+        };
+        let why = wrong(facts, key, message, code, *retryable)?;
+        Some(Violation::WrongError {
+            message: key.clone(),
+            code: code.clone(),
+            why,
+        })
+    })
+}
+
+fn wrong(
+    facts: &Facts,
+    key: &MessageKey,
+    message: &Message,
+    code: &str,
+    retryable: bool,
+) -> Option<&'static str> {
+    if FINAL.contains(&code) {
+        if retryable {
+            return Some("this code is final and was marked retryable");
+        }
+    } else if RETRYABLE.contains(&code) {
+        if !retryable {
+            return Some("this code is retryable and was marked final");
+        }
+    } else {
+        return Some("a working server never refuses a send with this code");
+    }
+    match code {
+        "NOT_FOUND" if was_there(facts, key, message) => Some("the recipient existed"),
+        // The server remembers ids for longer than any history lasts.
+        "ID_TOO_OLD" | "ALREADY_ANSWERED" => {
+            Some("the server must remember ids and answers for days")
+        }
+        _ => None,
+    }
+}
+
+/// Whether the recipient had a device before the first send, and no device was removed.
+fn was_there(facts: &Facts, key: &MessageKey, message: &Message) -> bool {
+    let lives = facts.devices.iter();
+    let mut lives = lives.filter(|(device, _)| device.user == key.to);
+    let none_removed = lives.clone().all(|(_, life)| life.removed.is_none());
+    none_removed && lives.any(|(_, life)| life.added.is_some() && life.added < message.first_sent())
+}

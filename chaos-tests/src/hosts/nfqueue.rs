@@ -1,0 +1,94 @@
+//! The kernel's packet queue of a host: a thread of this process receives each packet and gives it back with a verdict.
+
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
+use std::sync::{Arc, mpsc};
+use std::thread::{self, JoinHandle};
+
+use anyhow::{Context as _, Result, anyhow};
+use nfq::Queue;
+
+use super::namespace;
+
+/// Queue number for the next thread. A number is never used twice: a node that starts meanwhile inherits the socket, so the
+/// kernel keeps the number in use.
+static NEXT_NUMBER: AtomicU16 = AtomicU16::new(1);
+/// Maximum number of packets in the kernel's queue. Further packets are dropped, as by a router with a full queue.
+const HELD_MAX: u32 = 100_000;
+
+/// The part of a packet that the thread gets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum View {
+    /// Only the first bytes. Several packets of a connection may be merged.
+    Head,
+    /// All bytes, one packet at a time, with valid checksums.
+    Whole,
+}
+
+/// The thread that handles the packets to one host. It ends when this is dropped.
+#[derive(Debug)]
+pub(super) struct Worker {
+    number: u16,
+    stop: Arc<AtomicBool>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Worker {
+    /// Starts the thread on host `k`. `work` must return soon after the flag is set.
+    pub(super) fn start(
+        k: u16,
+        view: View,
+        work: impl FnOnce(Queue, &AtomicBool) + Send + 'static,
+    ) -> Result<Self> {
+        let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
+        let stop = Arc::new(AtomicBool::new(false));
+        let (ready, is_ready) = mpsc::channel();
+        let stopped = Arc::clone(&stop);
+        let thread = thread::spawn(move || {
+            let opened = open(k, view, number);
+            let queue = opened.map_err(|error| {
+                // The receiver is gone only if the caller is, and then the error does not matter.
+                let _ = ready.send(Err(error));
+            });
+            if let Ok(queue) = queue {
+                let _ = ready.send(Ok(()));
+                work(queue, &stopped);
+            }
+        });
+        let started = is_ready.recv();
+        started.map_err(|_| anyhow!("the thread of the packet queue died"))??;
+        Ok(Self {
+            number,
+            stop,
+            thread: Some(thread),
+        })
+    }
+
+    /// The queue number, for packet rules.
+    pub(super) fn number(&self) -> u16 {
+        self.number
+    }
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        self.stop.store(true, Ordering::SeqCst);
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
+    }
+}
+
+fn open(k: u16, view: View, number: u16) -> Result<Queue> {
+    namespace::enter(k)?;
+    let (copied_bytes, joined) = match view {
+        View::Head => (32, true),
+        View::Whole => (u16::MAX, false),
+    };
+    let mut queue = Queue::open().context("cannot open the packet queue")?;
+    queue.bind(number).context("cannot bind the packet queue")?;
+    queue.set_queue_max_len(number, HELD_MAX)?;
+    queue.set_copy_range(number, copied_bytes)?;
+    queue.set_recv_gso(number, joined)?;
+    queue.set_nonblocking(true);
+    Ok(queue)
+}

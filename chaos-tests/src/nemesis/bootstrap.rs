@@ -1,0 +1,82 @@
+//! Founders that are killed while they create the cluster.
+
+use std::time::Duration;
+
+use anyhow::{Result, bail, ensure};
+use rand::Rng as _;
+use rand::rngs::StdRng;
+use tokio::time::sleep;
+
+use super::{Fault, Field, Step};
+use crate::test_cluster::Lab;
+
+/// The nodes that create the cluster. The others join later.
+pub const FOUNDERS: u16 = 3;
+/// Starts and kills during the creation of the cluster.
+const RACE_STEPS: usize = 20;
+/// Longest time between two of them.
+const RACE_PAUSE_MS: u64 = 800;
+
+/// Starts and kills the founders in random order while they create the cluster. In the end all run.
+///
+/// # Errors
+/// When a process cannot be started or killed.
+pub async fn race(lab: &mut Lab, chance: &mut StdRng) -> Result<()> {
+    for _ in 0..RACE_STEPS {
+        let k = chance.random_range(1..=FOUNDERS);
+        let node = lab.cluster.node_mut(k);
+        if node.is_running() {
+            node.kill().await?;
+        } else {
+            node.start()?;
+        }
+        sleep(Duration::from_millis(chance.random_range(0..RACE_PAUSE_MS))).await;
+    }
+    for k in 1..=FOUNDERS {
+        let node = lab.cluster.node_mut(k);
+        if !node.is_running() {
+            node.start()?;
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the nodes that were killed while they created a cluster belong to a single one.
+#[derive(Debug, Default)]
+pub struct FoundingRace;
+
+impl Fault for FoundingRace {
+    fn name(&self) -> String {
+        "founders killed while they create the cluster".to_owned()
+    }
+
+    fn inject<'a>(&'a mut self, _field: &'a mut Field) -> Step<'a> {
+        Box::pin(async { Ok(()) })
+    }
+
+    fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
+        Box::pin(async move {
+            let mut clusters = Vec::new();
+            let mut starts = 0;
+            for k in 1..=FOUNDERS {
+                starts += field.lab.log(k)?.matches("the node starts").count();
+                clusters.push(field.lab.admin_through(k)?.status().await?.cluster_id);
+            }
+            ensure!(
+                starts > usize::from(FOUNDERS),
+                "no founder was started again"
+            );
+            clusters.dedup();
+            match clusters.as_slice() {
+                [cluster] => Ok(format!(
+                    "the founders were started {starts} times, and belong to cluster {cluster}"
+                )),
+                _ => bail!("the founders belong to clusters {clusters:?}"),
+            }
+        })
+    }
+
+    fn heal<'a>(&'a mut self, _field: &'a mut Field) -> Step<'a> {
+        Box::pin(async { Ok(()) })
+    }
+}

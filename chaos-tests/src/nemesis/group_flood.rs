@@ -1,0 +1,87 @@
+//! A user who makes groups with many numbers that have no account, and floods them.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use anyhow::ensure;
+use rand::Rng as _;
+use roost_client::{Accounts, Client, SendOptions};
+use tokio::task::JoinSet;
+
+use super::{EFFECT_LIMIT, Fault, Field, Step};
+use crate::test_cluster::until;
+
+/// Groups that are flooded at the same time.
+const GROUPS: usize = 3;
+/// Numbers without an account in each of them.
+const ABSENT: u32 = 400;
+const BODY_BYTES: usize = 16 << 10;
+/// The client lets at most 1,024 messages wait for their answers, so the groups have taken the others.
+const SENT_MIN: u64 = 3_000;
+
+/// A flood of messages to groups in which nearly nobody has an account. The nodes under test limit no rate, so this is worse than what a
+/// user can do. The users of the load must not notice.
+#[derive(Debug, Default)]
+pub struct Crowd {
+    flood: JoinSet<()>,
+    sent: Arc<AtomicU64>,
+}
+
+impl Fault for Crowd {
+    fn name(&self) -> String {
+        "a user floods groups of numbers without accounts".to_owned()
+    }
+
+    fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+        Box::pin(async move {
+            let number = field.chance.random_range(1_000_000..9_000_000_u32);
+            let lab = &field.lab;
+            lab.fault(self.name());
+            let person = async |number| lab.add_device(&format!("+4917{number}"), "phone").await;
+            let (stranger, listener) = (person(number).await?, person(number + 1).await?);
+            let accounts = Accounts::new(lab.cluster.client_urls())?.trust(lab.trust());
+            let owner = accounts.login(&stranger)?;
+            let mut groups = Vec::new();
+            for _ in 0..GROUPS {
+                let absent = (0..ABSENT).map(|n| format!("+4916{}", number + n));
+                let members = absent.chain([listener.user.clone()]).collect();
+                groups.push(owner.create_group("Crowd", members).await?.group);
+            }
+            let client = Client::connect(lab.anywhere(&stranger))?;
+            let count = Arc::clone(&self.sent);
+            self.flood.spawn(async move {
+                for group in groups.iter().cycle() {
+                    let body = vec![b'x'; BODY_BYTES];
+                    let sent = client.send(group, body, SendOptions::default());
+                    if sent.await.is_err() {
+                        return;
+                    }
+                    count.fetch_add(1, Ordering::Relaxed);
+                }
+            });
+            Ok(())
+        })
+    }
+
+    fn prove<'a>(&'a mut self, _field: &'a mut Field) -> Step<'a, String> {
+        Box::pin(async move {
+            until(EFFECT_LIMIT, "the groups take the flood", async || {
+                let sent = self.sent.load(Ordering::Relaxed);
+                Ok((sent >= SENT_MIN).then(|| format!("{sent} messages were sent")))
+            })
+            .await
+        })
+    }
+
+    fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+        Box::pin(async move {
+            field.lab.fault("the flood of the groups ends");
+            ensure!(
+                self.flood.try_join_next().is_none(),
+                "the flood ended too early"
+            );
+            self.flood.shutdown().await;
+            Ok(())
+        })
+    }
+}

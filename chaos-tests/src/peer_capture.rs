@@ -1,0 +1,228 @@
+//! Reads the encrypted traffic between nodes.
+//!
+//! Nodes of test builds write the keys of their connections to the file that `SSLKEYLOGFILE` names, in the format that
+//! browsers also use. Each [`Lab`](crate::test_cluster::Lab) sets this variable. Only the cipher that two nodes choose is known here:
+//! TLS 1.3 with AES-256-GCM and SHA-384 (RFC 8446).
+
+use std::fs;
+use std::path::PathBuf;
+
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use ring::hkdf::{HKDF_SHA256, HKDF_SHA384, Prk};
+
+const HEADER_BYTES: usize = 5;
+/// Record types.
+const HANDSHAKE: u8 = 22;
+const APPLICATION_DATA: u8 = 23;
+/// Position of the random number in the record that opens a connection: after the headers of record and message, and a
+/// version.
+const RANDOM_AT: usize = HEADER_BYTES + 4 + 2;
+const RANDOM_BYTES: usize = 32;
+
+/// The two ends of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum End {
+    /// The node that opened the connection.
+    Caller,
+    /// The node that accepted it.
+    Called,
+}
+
+/// The random number that identifies a connection, from the first bytes that its caller sent.
+#[must_use]
+pub fn random(bytes: &[u8]) -> Option<[u8; RANDOM_BYTES]> {
+    let random = bytes.get(RANDOM_AT..RANDOM_AT + RANDOM_BYTES)?;
+    let opens = bytes[0] == HANDSHAKE;
+    opens.then(|| random.try_into().ok()).flatten()
+}
+
+/// The file with the keys of all connections of a cluster.
+#[derive(Clone, Debug, Default)]
+pub struct KeyLog(PathBuf);
+
+impl KeyLog {
+    /// The keys in this file.
+    pub fn new(file: impl Into<PathBuf>) -> Self {
+        Self(file.into())
+    }
+
+    /// The keys of what one end of a connection sends. `None` until the handshake has ended.
+    #[must_use]
+    pub fn keys(&self, random: &[u8; RANDOM_BYTES], from: End) -> Option<Keys> {
+        let label = match from {
+            End::Caller => "CLIENT_TRAFFIC_SECRET_0",
+            End::Called => "SERVER_TRAFFIC_SECRET_0",
+        };
+        let beginning = format!("{label} {} ", hex(random));
+        let log = fs::read_to_string(&self.0).ok()?;
+        let secret = log.lines().find_map(|line| line.strip_prefix(&beginning))?;
+        Keys::new(&unhex(secret)?)
+    }
+}
+
+/// The keys of one direction of a connection.
+#[derive(Debug)]
+pub struct Keys {
+    key: LessSafeKey,
+    iv: [u8; NONCE_LEN],
+    /// Number of records so far.
+    records: u64,
+}
+
+impl Keys {
+    fn new(secret: &[u8]) -> Option<Self> {
+        let secret = Prk::new_less_safe(HKDF_SHA384, secret);
+        let key = label("key", AES_256_GCM.key_len());
+        let key = [key.as_slice()];
+        let key: UnboundKey = secret.expand(&key, &AES_256_GCM).ok()?.into();
+        let iv = label("iv", NONCE_LEN);
+        // The first bytes do not depend on the number of bytes that are taken.
+        let mut bytes = [0; 32];
+        let iv = [iv.as_slice()];
+        secret
+            .expand(&iv, HKDF_SHA256)
+            .ok()?
+            .fill(&mut bytes)
+            .ok()?;
+        Some(Self {
+            key: LessSafeKey::new(key),
+            iv: bytes[..NONCE_LEN].try_into().ok()?,
+            records: 0,
+        })
+    }
+
+    /// Decrypts the next record. `None` if it has other keys, as those of the handshake have.
+    fn open(&mut self, header: &[u8], payload: &[u8]) -> Option<Vec<u8>> {
+        let mut nonce = self.iv;
+        let number = self.records.to_be_bytes();
+        for (byte, number) in nonce.iter_mut().rev().zip(number.iter().rev()) {
+            *byte ^= number;
+        }
+        let mut payload = payload.to_vec();
+        let nonce = Nonce::assume_unique_for_key(nonce);
+        let opened = self
+            .key
+            .open_in_place(nonce, Aad::from(header), &mut payload);
+        let mut opened = opened.ok()?.to_vec();
+        self.records += 1;
+        // The data is followed by its type and by zeros.
+        while opened.last() == Some(&0) {
+            opened.pop();
+        }
+        Some(match opened.pop() {
+            Some(APPLICATION_DATA) => opened,
+            _ => Vec::new(),
+        })
+    }
+}
+
+/// Decrypts what one end of a connection sends.
+#[derive(Debug, Default)]
+pub struct Direction {
+    bytes: Vec<u8>,
+    keys: Option<Keys>,
+}
+
+impl Direction {
+    /// Adds bytes, and returns the data of the records that they complete. `keys` is called until it has the keys.
+    pub fn take(&mut self, bytes: &[u8], keys: impl Fn() -> Option<Keys>) -> Vec<u8> {
+        self.bytes.extend_from_slice(bytes);
+        let (mut data, mut done) = (Vec::new(), 0);
+        while let Some(header) = self.bytes.get(done..done + HEADER_BYTES) {
+            let length = usize::from(u16::from_be_bytes([header[3], header[4]]));
+            let begin = done + HEADER_BYTES;
+            let Some(payload) = self.bytes.get(begin..begin + length) else {
+                break;
+            };
+            if header[0] == APPLICATION_DATA {
+                self.keys = self.keys.take().or_else(&keys);
+                let opened = self
+                    .keys
+                    .as_mut()
+                    .and_then(|keys| keys.open(header, payload));
+                data.extend(opened.unwrap_or_default());
+            }
+            done = begin + length;
+        }
+        self.bytes.drain(..done);
+        data
+    }
+}
+
+/// The purpose of a derived key (HKDF-Expand-Label in RFC 8446).
+fn label(purpose: &str, length: usize) -> Vec<u8> {
+    let purpose = format!("tls13 {purpose}");
+    let mut label = vec![0, length as u8, purpose.len() as u8];
+    label.extend(purpose.as_bytes());
+    // No context.
+    label.push(0);
+    label
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn unhex(text: &str) -> Option<Vec<u8>> {
+    let pairs = text.trim().as_bytes().chunks(2);
+    pairs
+        .map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok())
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    /// A record as a node sends it.
+    fn seal(keys: &mut Keys, data: &[u8], kind: u8) -> Vec<u8> {
+        let mut record = [data, &[kind, 0, 0]].concat();
+        let length = (record.len() + AES_256_GCM.tag_len()) as u16;
+        let mut header = vec![APPLICATION_DATA, 3, 3];
+        header.extend(length.to_be_bytes());
+        let mut nonce = keys.iv;
+        nonce[NONCE_LEN - 1] ^= keys.records as u8;
+        keys.records += 1;
+        let nonce = Nonce::assume_unique_for_key(nonce);
+        let sealed = keys
+            .key
+            .seal_in_place_append_tag(nonce, Aad::from(&header), &mut record);
+        sealed.unwrap();
+        [header, record].concat()
+    }
+
+    /// Goal: only the data of a connection is read, in any pieces. Method: records of the handshake, with other keys, come
+    /// first, and a message of TLS itself is between two pieces of data.
+    #[test]
+    fn the_data_of_a_connection_is_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("keys");
+        let secret = [7; 48];
+        let line =
+            |name: &str, secret: &[u8]| format!("{name} {} {}\n", hex(&[1; 32]), hex(secret));
+        let log =
+            line("SERVER_TRAFFIC_SECRET_0", &[8; 48]) + &line("CLIENT_TRAFFIC_SECRET_0", &secret);
+        fs::write(&file, log).unwrap();
+        let mut hello = vec![HANDSHAKE, 3, 1, 0, 38, 1, 0, 0, 34, 3, 3];
+        hello.extend([1; 32]);
+        let random = random(&hello).unwrap();
+        let mut stream = hello;
+        stream.extend(seal(
+            &mut Keys::new(&[9; 48]).unwrap(),
+            b"certificate",
+            HANDSHAKE,
+        ));
+        let mut keys = Keys::new(&secret).unwrap();
+        stream.extend(seal(&mut keys, b"first, ", APPLICATION_DATA));
+        stream.extend(seal(&mut keys, b"ticket", HANDSHAKE));
+        stream.extend(seal(&mut keys, b"second", APPLICATION_DATA));
+        let log = KeyLog::new(file);
+        let mut direction = Direction::default();
+        let pieces = stream.chunks(10);
+        let read =
+            pieces.flat_map(|piece| direction.take(piece, || log.keys(&random, End::Caller)));
+        assert_eq!(read.collect::<Vec<u8>>(), b"first, second");
+    }
+}

@@ -1,0 +1,132 @@
+//! Where the shards of a lab are: the shard of a user, its leader, and the nodes with its replicas.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context as _, Result, bail};
+use roost_proto::admin::StatusResponse;
+use tokio::time::{Instant, sleep};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{Lab, POLL_INTERVAL, RECOVERY_LIMIT};
+
+/// The id of the shard "meta" in a status.
+const META: u32 = u32::MAX;
+
+impl Lab {
+    /// The shard of a user.
+    #[must_use]
+    pub fn shard_of(&self, user: &str) -> u32 {
+        shard_of(user, self.shards)
+    }
+
+    /// The number of the node that leads a shard, as seen by node `k`. `None` if node `k` knows no leader.
+    ///
+    /// # Errors
+    /// When node `k` does not answer.
+    pub async fn leader_seen_by(&self, k: u16, shard: u32) -> Result<Option<u16>> {
+        let status = self.admin_through(k)?.status().await?;
+        Ok(self.leader_in(&status, shard))
+    }
+
+    fn leader_in(&self, status: &StatusResponse, shard: u32) -> Option<u16> {
+        let leader = status.shards.iter().find(|known| known.id == shard)?;
+        let mut nodes = status.nodes.iter();
+        let node = nodes.find(|node| node.id == leader.leader)?;
+        self.number_of(&node.name)
+    }
+
+    /// The number of the node that leads a user's shard. Waits until there is a leader.
+    ///
+    /// # Errors
+    /// When there is none in time.
+    pub async fn leader_of(&self, user: &str) -> Result<u16> {
+        let shard = self.shard_of(user);
+        let deadline = Instant::now() + RECOVERY_LIMIT;
+        while Instant::now() < deadline {
+            // Each attempt asks a random node: an isolated node answers, but knows no leaders.
+            if let Ok(status) = self.admin()?.status().await
+                && let Some(k) = self.leader_in(&status, shard)
+            {
+                return Ok(k);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        bail!("shard {shard} has no leader after {RECOVERY_LIMIT:?}")
+    }
+
+    /// The nodes that hold a replica of the shard "meta", its leader first.
+    ///
+    /// # Errors
+    /// When the cluster does not answer, or the shard has no leader.
+    pub async fn holders_of_meta(&self) -> Result<Vec<u16>> {
+        let status = self.admin()?.status().await?;
+        let leader = self.leader_in(&status, META).context("no leader")?;
+        let mut holders = vec![leader];
+        let meta = status.shards.iter().filter(|shard| shard.id == META);
+        for replica in meta.flat_map(|shard| &shard.replicas) {
+            let node = status.nodes.iter().find(|node| node.id == replica.node);
+            let k = node.and_then(|node| self.number_of(&node.name));
+            holders.extend(k.filter(|k| *k != leader));
+        }
+        Ok(holders)
+    }
+
+    /// The nodes that hold a replica of each user shard.
+    ///
+    /// # Errors
+    /// When the cluster does not answer.
+    pub async fn holders(&self) -> Result<BTreeMap<u32, BTreeSet<u16>>> {
+        let status = self.admin()?.status().await?;
+        let number = |id: &str| {
+            let known = status.nodes.iter().find(|node| node.id == id)?;
+            self.number_of(&known.name)
+        };
+        let shards = status.shards.iter().filter(|shard| shard.id < self.shards);
+        let holders = shards.map(|shard| {
+            let nodes = shard.replicas.iter().map(|replica| number(&replica.node));
+            let nodes: Option<BTreeSet<u16>> = nodes.collect();
+            Ok((shard.id, nodes.context("a replica is on an unknown node")?))
+        });
+        holders.collect()
+    }
+
+    /// Whether every shard has this number of replicas, each with a vote.
+    ///
+    /// # Errors
+    /// When the cluster has written no token.
+    pub async fn has_replicas(&self, replicas: usize) -> Result<bool> {
+        // A node that has just become ready may not answer yet.
+        let Ok(status) = self.admin()?.status().await else {
+            return Ok(false);
+        };
+        Ok(status.shards.iter().all(|shard| {
+            let votes = |role: &str| matches!(role, "leader" | "follower");
+            let voting = shard.replicas.iter().filter(|replica| votes(&replica.role));
+            voting.count() == replicas && shard.replicas.len() == replicas
+        }))
+    }
+
+    /// The number of user shards.
+    #[must_use]
+    pub fn shards(&self) -> u32 {
+        self.shards
+    }
+
+    fn number_of(&self, name: &str) -> Option<u16> {
+        let nodes = self.cluster.nodes();
+        nodes
+            .iter()
+            .find(|node| node.name() == name)
+            .map(roost_local::Node::number)
+    }
+}
+
+/// The shard of a user, by the documented hash: the top bits of XXH3-64 over the id's UTF-8 bytes. `shards` is a power of
+/// two.
+#[must_use]
+pub fn shard_of(user: &str, shards: u32) -> u32 {
+    match shards.trailing_zeros() {
+        0 => 0,
+        bits => (xxh3_64(user.as_bytes()) >> (64 - bits)) as u32,
+    }
+}

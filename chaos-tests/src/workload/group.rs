@@ -1,0 +1,169 @@
+//! A group in which three people write, and a fourth one comes and goes. Whoever is a member when a message is accepted must get it
+//! once, and all must get the messages in the same order.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use futures::StreamExt as _;
+use futures::future::{try_join, try_join_all};
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+use roost_client::wire::accounts::ChangeGroupRequest;
+use roost_client::{AttachOptions, Client, Credentials, Incoming, OwnAccount, SendOptions};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::PATIENCE;
+use crate::checker::group::{Group, Log};
+use crate::test_cluster::Servers;
+
+/// Pause of a writer between two messages.
+const PAUSE: Duration = Duration::from_millis(50);
+/// Pause between two changes of the group, in milliseconds.
+const CHANGE_MS: std::ops::Range<u64> = 200..3_000;
+/// Pause before a call is repeated that has failed.
+const RETRY: Duration = Duration::from_millis(200);
+/// A run with less proves nothing.
+const MESSAGES_MIN: usize = 20;
+const CHANGES_MIN: usize = 2;
+/// The body of the last messages.
+const END: &[u8] = b"end";
+
+/// The people and their group.
+pub struct Circle<'a> {
+    /// The nodes.
+    pub servers: &'a Servers,
+    /// The account of the group's owner, the first writer.
+    pub owner: &'a OwnAccount,
+    /// The group's address.
+    pub group: &'a str,
+    /// Who writes, and is always a member.
+    pub writers: &'a [Credentials],
+    /// Who comes and goes.
+    pub guest: &'a Credentials,
+    /// Seed of all random choices.
+    pub seed: u64,
+}
+
+impl Circle<'_> {
+    /// Writes until `stop` is set, and then compares what everybody has heard. Returns the number of messages.
+    ///
+    /// # Errors
+    /// When a member lacks a message, gets one twice, in another order or without being a member, or not in time.
+    pub async fn play(&self, stop: watch::Receiver<bool>) -> Result<usize> {
+        let attach = |person| {
+            self.servers
+                .options(person)
+                .attach(AttachOptions::default())
+        };
+        let clients = self
+            .writers
+            .iter()
+            .map(|writer| Client::connect(attach(writer)));
+        let clients: Vec<Client> = clients.collect::<Result<_, _>>()?;
+        let user = |person: &Credentials| person.user.clone();
+        let group = Group {
+            address: self.group.to_owned(),
+            writers: self.writers.iter().map(user).collect(),
+            guest: user(self.guest),
+        };
+        let guest = Client::connect(attach(self.guest))?;
+        let writing = async {
+            let writing = clients.iter().map(|client| self.write(client, &stop));
+            let (sent, ()) = try_join(try_join_all(writing), self.change(&stop)).await?;
+            // A sender does not get its own message, so that two members must send one.
+            for client in &clients[..2] {
+                self.say(client, END).await?;
+            }
+            anyhow::Ok(
+                sent.into_iter()
+                    .flatten()
+                    .collect::<BTreeMap<u64, String>>(),
+            )
+        };
+        let ends = [1, 1].into_iter().chain(std::iter::repeat(2));
+        let listening = clients.iter().zip(ends);
+        let listening = listening.map(|(client, ends)| listen(&group, client, ends));
+        let listening = try_join(try_join_all(listening), listen(&group, &guest, 2));
+        let (sent, (logs, guests)) = try_join(writing, listening).await?;
+        for client in clients.into_iter().chain([guest]) {
+            client.close().await;
+        }
+        let changes = group.check(&sent, &logs, &guests)?;
+        ensure!(sent.len() >= MESSAGES_MIN, "only {} messages", sent.len());
+        ensure!(changes >= CHANGES_MIN, "only {changes} changes");
+        Ok(sent.len())
+    }
+
+    /// Sends messages one after the other. Returns their ids by their places.
+    async fn write(
+        &self,
+        client: &Client,
+        stop: &watch::Receiver<bool>,
+    ) -> Result<BTreeMap<u64, String>> {
+        let mut sent = BTreeMap::new();
+        while !*stop.borrow() {
+            let (place, id) = self.say(client, b"hello").await?;
+            sent.insert(place, id);
+            sleep(PAUSE).await;
+        }
+        Ok(sent)
+    }
+
+    async fn say(&self, client: &Client, body: &'static [u8]) -> Result<(u64, String)> {
+        let sending = client.send(self.group, body, SendOptions::default());
+        let answer = timeout(PATIENCE, async { sending.await?.await }).await;
+        let answer = answer.context("a group has not accepted a message in time")??;
+        let place = answer.place;
+        let place = place.with_context(|| format!("the group refuses: {:?}", answer.error))?;
+        Ok((place.seq, answer.id))
+    }
+
+    /// Lets the guest come and go. At the end he is a member.
+    async fn change(&self, stop: &watch::Receiver<bool>) -> Result<()> {
+        let mut chance = StdRng::seed_from_u64(self.seed);
+        let mut is_member = false;
+        while !(*stop.borrow() && is_member) {
+            is_member = !is_member;
+            let guest = vec![self.guest.user.clone()];
+            let (add, remove) = if is_member {
+                (guest, vec![])
+            } else {
+                (vec![], guest)
+            };
+            let change = ChangeGroupRequest {
+                group: self.group.to_owned(),
+                add,
+                remove,
+                ..ChangeGroupRequest::default()
+            };
+            let since = Instant::now();
+            while let Err(error) = self.owner.change_group(change.clone()).await {
+                ensure!(
+                    since.elapsed() < PATIENCE,
+                    "cannot change the group: {error}"
+                );
+                sleep(RETRY).await;
+            }
+            sleep(Duration::from_millis(chance.random_range(CHANGE_MS))).await;
+        }
+        Ok(())
+    }
+}
+
+/// Receives until so many messages have said that it is the end.
+async fn listen(group: &Group, client: &Client, mut ends: usize) -> Result<Log> {
+    let (mut entries, mut log) = (client.entries(), Log::default());
+    while ends > 0 {
+        let incoming = timeout(PATIENCE * 2, entries.next()).await;
+        let incoming = incoming.context("a message of a group did not arrive")?;
+        let incoming = incoming.context("a client has ended")?;
+        client.ack(incoming.cursor());
+        if let Incoming::Delivery(entry) | Incoming::Notice(entry) = incoming {
+            ends -= usize::from(entry.envelope.body == END);
+            group.note(&mut log, entry.envelope)?;
+        }
+    }
+    Ok(log)
+}

@@ -1,0 +1,145 @@
+//! One user sends files, and another saves them. Each accepted message must lead to the whole file, whatever fails meanwhile.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use futures::StreamExt as _;
+use prost::Message as _;
+use rand::rngs::StdRng;
+use rand::{Rng as _, RngCore as _, SeedableRng as _};
+use roost_client::{
+    AttachOptions, Client, Credentials, Error, Incoming, Kind, OwnAccount, SendOptions, file_of,
+};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::PATIENCE;
+use crate::test_cluster::Servers;
+
+/// Size of the largest file: several blocks, and several requests.
+const BYTES_MAX: usize = 2 << 20;
+/// Pause between two files.
+const PAUSE: Duration = Duration::from_millis(500);
+/// A run with fewer files proves nothing.
+const FILES_MIN: u64 = 3;
+/// What the last message says.
+const END: &str = "end";
+
+/// Somebody who sends or saves files.
+pub struct Photographer {
+    /// The device.
+    pub device: Credentials,
+    /// Its account.
+    pub account: OwnAccount,
+}
+
+/// The two people.
+pub struct Pictures {
+    /// The user who sends files.
+    pub sender: Photographer,
+    /// The user who saves them.
+    pub receiver: Photographer,
+    /// Seed of all random choices.
+    pub seed: u64,
+}
+
+impl Pictures {
+    /// Sends until `stop` is set, and returns the number of files when all are saved.
+    ///
+    /// # Errors
+    /// When a file is lost or differs, or does not arrive in time.
+    pub async fn play(&self, servers: &Servers, stop: watch::Receiver<bool>) -> Result<u64> {
+        let directory = tempfile::tempdir()?;
+        let (sending, saving) = (
+            self.send(servers, directory.path(), stop),
+            self.save(servers, directory.path()),
+        );
+        let (sent, saved) = futures::try_join!(sending, saving)?;
+        ensure!(sent == saved, "{saved} of {sent} files came");
+        ensure!(sent >= FILES_MIN, "only {sent} files");
+        Ok(sent)
+    }
+
+    async fn send(
+        &self,
+        servers: &Servers,
+        directory: &Path,
+        stop: watch::Receiver<bool>,
+    ) -> Result<u64> {
+        let (path, to) = (directory.join("film.mp4"), &*self.receiver.device.user);
+        let client = Client::connect(servers.options(&self.sender.device))?;
+        let mut chance = StdRng::seed_from_u64(self.seed);
+        for sent in 1.. {
+            let is_last = *stop.borrow();
+            let mut content = vec![0; chance.random_range(1..=BYTES_MAX)];
+            chance.fill_bytes(&mut content);
+            std::fs::write(&path, content)?;
+            let uploaded = persist(async || self.sender.account.upload(&path, to, |_, _| ()).await);
+            let mut file = uploaded.await.context("an upload")?;
+            if is_last {
+                file.text = END.to_owned();
+            }
+            let options = SendOptions::default().kind(Kind::File);
+            let sending = client.send(to, file.encode_to_vec(), options);
+            let answer = timeout(PATIENCE, async { sending.await?.await }).await;
+            let answer = answer.context("a message with a file was not accepted in time")??;
+            ensure!(answer.error.is_none(), "refused: {:?}", answer.error);
+            if is_last {
+                client.close().await;
+                return Ok(sent);
+            }
+            // A short run has little time for its first files.
+            if sent >= FILES_MIN {
+                sleep(PAUSE).await;
+            }
+        }
+        bail!("too many files")
+    }
+
+    async fn save(&self, servers: &Servers, directory: &Path) -> Result<u64> {
+        let options = servers.options(&self.receiver.device);
+        let client = Client::connect(options.attach(AttachOptions::default()))?;
+        let (mut entries, mut saved) = (client.entries(), 0);
+        loop {
+            let incoming = timeout(PATIENCE * 2, entries.next()).await;
+            let incoming = incoming.context("a message with a file did not arrive")?;
+            let incoming = incoming.context("a client has ended")?;
+            let mut is_last = false;
+            if let Incoming::Delivery(delivery) = &incoming {
+                let file = file_of(&delivery.envelope).context("a message without a file")?;
+                let from = &delivery.envelope.from;
+                let download = async || {
+                    let account = &self.receiver.account;
+                    account.download(from, &file, directory, |_, _| ()).await
+                };
+                let path = persist(download).await;
+                std::fs::remove_file(path.context("an accepted message leads to no file")?)?;
+                saved += 1;
+                is_last = file.text == END;
+            }
+            client.ack(incoming.cursor());
+            if is_last {
+                client.acked(incoming.cursor()).await?;
+                client.close().await;
+                return Ok(saved);
+            }
+        }
+    }
+}
+
+/// Repeats a transfer that finds no server, or is refused for the moment.
+async fn persist<T>(mut transfer: impl AsyncFnMut() -> Result<T, Error>) -> Result<T> {
+    let since = Instant::now();
+    loop {
+        let may_pass = |error: &Error| match error {
+            Error::Unreachable(_) => true,
+            Error::Refused(refusal) => refusal.retryable,
+            _ => false,
+        };
+        match transfer().await {
+            Err(error) if may_pass(&error) && since.elapsed() < PATIENCE => {}
+            done => return Ok(done?),
+        }
+    }
+}

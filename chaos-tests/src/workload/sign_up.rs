@@ -1,0 +1,317 @@
+//! People who sign up, guess PINs, link devices and lose them. What must hold is checked with the answers that they get.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use futures::future::try_join_all;
+use roost_client::{AttachOptions, Client, Code, Credentials, Error};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use crate::accounts::{Accounts, PinRequest};
+use crate::sms_inbox::Phones;
+use crate::test_cluster::{Servers, until, within};
+
+/// How many wrong PINs one request for a PIN accepts.
+const TRIES_MAX: usize = 5;
+/// How many text messages one phone number gets in 24 hours.
+const TEXTS_MAX: usize = 10;
+
+/// Limit for each wait, including the recovery from a fault.
+const LIMIT: Duration = Duration::from_secs(180);
+/// Pause between two rounds of the same people.
+const PAUSE: Duration = Duration::from_millis(500);
+/// Maximum number of rounds.
+const ROUNDS_MAX: usize = 200;
+/// Number of accounts that are created at the same time.
+const OWNERS: usize = 4;
+
+/// A run with fewer accounts, wrong PINs, linked devices, or refused requests for PINs proves nothing.
+const ACCOUNTS_MIN: usize = 10;
+const WRONG_MIN: usize = 2 * TRIES_MAX;
+const LINKED_MIN: usize = 5;
+const REFUSED_MIN: usize = 2;
+
+/// People without an account.
+#[derive(Debug)]
+pub struct Newcomers<'a> {
+    /// Their phones.
+    pub phones: &'a Phones,
+    /// The nodes, for sessions.
+    pub servers: &'a Servers,
+    /// One caller in each of more than `TEXTS_MAX` networks.
+    pub callers: Vec<Accounts>,
+    /// Phone numbers used so far.
+    pub numbers: AtomicU32,
+}
+
+/// An account at the end of a round: it has one device.
+#[derive(Debug)]
+struct Account {
+    device: Credentials,
+    /// Devices that were removed or replaced.
+    former: Vec<Credentials>,
+}
+
+impl Newcomers<'_> {
+    /// Repeats until `stop` is set, at most [`ROUNDS_MAX`] times. Then checks every account once more.
+    ///
+    /// # Errors
+    /// When an answer is wrong or does not arrive in time, or too few people had success.
+    pub async fn play(&self, stop: watch::Receiver<bool>) -> Result<()> {
+        tokio::select! {
+            () = self.phones.receive() => Ok(()),
+            played = self.play_with_phones(&stop) => played,
+        }
+    }
+
+    async fn play_with_phones(&self, stop: &watch::Receiver<bool>) -> Result<()> {
+        let owners = (0..OWNERS).map(|_| repeat(stop, async || self.own().await));
+        let (owners, wrong, refused) = futures::try_join!(
+            async { try_join_all(owners).await.context("an account's owner") },
+            async {
+                let guesses = repeat(stop, async || self.guess().await);
+                guesses.await.context("a stranger who guesses PINs")
+            },
+            async {
+                let crowds = repeat(stop, async || self.crowd().await);
+                crowds.await.context("strangers who request PINs")
+            }
+        )?;
+        let accounts: Vec<Account> = owners.into_iter().flatten().collect();
+        for account in &accounts {
+            self.check(account).await.context("after all faults")?;
+        }
+        let texts = self.phones.texts_max();
+        ensure!(texts <= TEXTS_MAX, "{texts} text messages to one number");
+        let (wrong, refused) = (wrong.iter().sum(), refused.iter().sum());
+        let linked = accounts.iter().filter(|account| account.has_linked());
+        check_totals([
+            (accounts.len(), ACCOUNTS_MIN, "accounts"),
+            (linked.count(), LINKED_MIN, "linked devices"),
+            (wrong, WRONG_MIN, "wrong PINs"),
+            (refused, REFUSED_MIN, "refused requests for PINs"),
+        ])
+    }
+
+    fn draw_number(&self) -> String {
+        let number = self.numbers.fetch_add(1, Ordering::Relaxed);
+        format!("+49151{number:08}")
+    }
+
+    /// Requests a PIN and receives it. `None` if the answer was lost. The caller then gives up the number, because it may get
+    /// more than one PIN.
+    async fn request_pin(
+        &self,
+        phone: &str,
+        earlier: usize,
+    ) -> Result<Option<(PinRequest, String)>> {
+        // A network must wait between two requests for one number.
+        let Some(request) = self.callers[earlier].request_pin(phone).await else {
+            return Ok(None);
+        };
+        let request = request.map_err(refused)?;
+        let pin = self.phones.pin(phone, earlier).await?;
+        Ok(Some((request, pin)))
+    }
+
+    /// An account from its first device to a new phone.
+    async fn own(&self) -> Result<Option<Account>> {
+        let phone = self.draw_number();
+        let Some(device) = self.register(&phone, "phone", 0).await? else {
+            return Ok(None);
+        };
+        let mut account = Account {
+            device,
+            former: Vec::new(),
+        };
+        self.check(&account).await?;
+        if let Some(linked) = self.link(&account.device).await? {
+            self.remove(&account.device, &linked).await?;
+            account.former.push(linked);
+        }
+        if let Some(new) = self.register(&phone, "new-phone", 1).await? {
+            let replaced = std::mem::replace(&mut account.device, new);
+            account.former.push(replaced);
+        }
+        self.check(&account).await?;
+        Ok(Some(account))
+    }
+
+    /// Registers a phone number after `earlier` other registrations of it. `None` if an answer was lost.
+    async fn register(
+        &self,
+        phone: &str,
+        name: &str,
+        earlier: usize,
+    ) -> Result<Option<Credentials>> {
+        let Some((request, pin)) = self.request_pin(phone, earlier).await? else {
+            return Ok(None);
+        };
+        let key = Credentials::draw_key();
+        let registered = self.callers[0].verify_pin(&request, &pin, name, &key);
+        let registered = registered.await?.map_err(refused)?;
+        Ok(Some(Credentials {
+            user: request.user,
+            device: registered.device,
+            device_name: name.to_owned(),
+            key,
+        }))
+    }
+
+    /// Several devices enter the same code at once. Returns the one that was added. `None` if a lost call to create a code was
+    /// carried out late and replaced the code.
+    async fn link(&self, by: &Credentials) -> Result<Option<Credentials>> {
+        let caller = &self.callers[0];
+        let code = caller.create_link_code(by).await?.map_err(refused)?;
+        let names = ["laptop", "tablet", "television"];
+        let devices = names.map(|name| Credentials {
+            device_name: name.to_owned(),
+            key: Credentials::draw_key(),
+            ..by.clone()
+        });
+        let linking = devices.into_iter().map(|device| async {
+            let answer = caller.link_device(&by.user, &code, &device.device_name, &device.key);
+            let added = answer.await?.ok();
+            anyhow::Ok(added.map(|added| Credentials {
+                device: added.device,
+                ..device
+            }))
+        });
+        let linked = try_join_all(linking).await?;
+        let mut linked: Vec<Credentials> = linked.into_iter().flatten().collect();
+        ensure!(linked.len() <= 1, "one code added {} devices", linked.len());
+        self.check_devices(by, 1 + linked.len()).await?;
+        Ok(linked.pop())
+    }
+
+    /// Removes a device that has sessions.
+    async fn remove(&self, by: &Credentials, device: &Credentials) -> Result<()> {
+        let options = self.servers.options(device);
+        let sessions = [
+            Client::connect(options.clone())?,
+            Client::connect(options.attach(AttachOptions::default()))?,
+        ];
+        for session in &sessions {
+            within(LIMIT, "a linked device's session", session.ready()).await??;
+        }
+        let removed = self.callers[0].remove_device(by, &device.device_name);
+        removed.await?.map_err(refused)?;
+        for session in &sessions {
+            let ended = within(
+                LIMIT,
+                "the end of a removed device's session",
+                session.ended(),
+            );
+            let ended = ended.await?;
+            ensure!(matches!(ended, Error::Unauthenticated(_)), "{ended}");
+        }
+        Ok(())
+    }
+
+    /// Checks that exactly one device of an account can log in.
+    async fn check(&self, account: &Account) -> Result<()> {
+        self.check_devices(&account.device, 1).await?;
+        for former in &account.former {
+            let answer = self.callers[0].list_devices(former).await?;
+            let is_out = matches!(
+                answer,
+                Err(Code::Unauthenticated | Code::RegisteredElsewhere)
+            );
+            ensure!(is_out, "a former device called the service: {answer:?}");
+            let client = Client::connect(self.servers.options(former))?;
+            let ready = within(LIMIT, "the refusal of a former device", client.ready()).await?;
+            ensure!(ready.is_err(), "a former device has logged in");
+        }
+        Ok(())
+    }
+
+    async fn check_devices(&self, by: &Credentials, wanted: usize) -> Result<()> {
+        let devices = self.callers[0].list_devices(by).await?.map_err(refused)?;
+        let found = devices.len();
+        ensure!(found == wanted, "{found} devices instead of {wanted}");
+        let caller = devices.iter().find(|device| device.is_caller);
+        ensure!(caller.is_some_and(|caller| caller.device == by.device));
+        Ok(())
+    }
+
+    /// Enters nine wrong PINs at once, at all nodes, and then the right one. Returns how many were answered with `WRONG_PIN`.
+    async fn guess(&self) -> Result<Option<usize>> {
+        let Some((request, right)) = self.request_pin(&self.draw_number(), 0).await? else {
+            return Ok(None);
+        };
+        let key = Credentials::draw_key();
+        let enter = async |pin: String| {
+            let answer = self.callers[0].verify_pin(&request, &pin, "phone", &key);
+            match answer.await? {
+                Ok(_) => Err(anyhow!("registered without a valid PIN")),
+                Err(code) => Ok(code),
+            }
+        };
+        let codes = try_join_all(wrong_pins(&right).map(&enter)).await?;
+        let wrong = codes.iter().filter(|code| **code == Code::WrongPin).count();
+        ensure!(wrong <= TRIES_MAX, "one request accepted {wrong} tries");
+        let last = enter(right).await?;
+        ensure!(last == Code::PinExpired, "the right PIN gets {last:?}");
+        Ok(Some(wrong))
+    }
+
+    /// One request from each network, all for the same number. Returns how many were refused.
+    async fn crowd(&self) -> Result<Option<usize>> {
+        let phone = self.draw_number();
+        let requests = self.callers.iter().map(|caller| {
+            let ask = async || Ok(caller.request_pin(&phone).await);
+            until(LIMIT, "an answer to a request for a PIN", ask)
+        });
+        let answers = try_join_all(requests).await?;
+        let refusals: Vec<Code> = answers.into_iter().filter_map(Result::err).collect();
+        let limited = refusals.iter().all(|code| *code == Code::TooManyRequests);
+        ensure!(limited, "requests for a PIN were refused with {refusals:?}");
+        let accepted = self.callers.len() - refusals.len();
+        ensure!(accepted <= TEXTS_MAX, "{accepted} requests were accepted");
+        Ok(Some(refusals.len()))
+    }
+}
+
+impl Account {
+    fn has_linked(&self) -> bool {
+        let mut former = self.former.iter();
+        former.any(|device| !device.device_name.ends_with("phone"))
+    }
+}
+
+/// Repeats a round until `stop` is set, at most [`ROUNDS_MAX`] times. Returns the results of the complete rounds.
+async fn repeat<T>(
+    stop: &watch::Receiver<bool>,
+    round: impl AsyncFn() -> Result<Option<T>>,
+) -> Result<Vec<T>> {
+    let mut results = Vec::new();
+    for _ in 0..ROUNDS_MAX {
+        if *stop.borrow() {
+            break;
+        }
+        results.extend(round().await?);
+        sleep(PAUSE).await;
+    }
+    Ok(results)
+}
+
+/// All PINs that differ from this one in the first digit only.
+fn wrong_pins(right: &str) -> impl Iterator<Item = String> {
+    let (first, rest) = right.split_at(1);
+    ('0'..='9')
+        .filter(move |digit| !first.starts_with(*digit))
+        .map(move |digit| format!("{digit}{rest}"))
+}
+
+fn check_totals(totals: [(usize, usize, &str); 4]) -> Result<()> {
+    for (found, least, what) in totals {
+        ensure!(found >= least, "only {found} {what}, of at least {least}");
+    }
+    Ok(())
+}
+
+fn refused(code: Code) -> anyhow::Error {
+    anyhow!("refused with {}", code.as_str_name())
+}

@@ -1,0 +1,193 @@
+//! The programs of an app, as the tests of `services.rs` play them: its backend, a caller of the HTTP API, and a webhook.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context as _, Result, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use ring::signature::{Ed25519KeyPair, KeyPair as _};
+use roost_chaos_tests::test_cluster::{Lab, until, within};
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::process::{Child, Command};
+
+use crate::LIMIT;
+use crate::examples::project;
+
+pub(crate) const BOT_FILE: &str = "docs/examples/bot.py";
+
+/// Signs the tokens of users.
+pub(crate) struct Backend(Ed25519KeyPair);
+
+impl Backend {
+    pub(crate) fn new(seed: u8) -> Self {
+        Self(Ed25519KeyPair::from_seed_unchecked(&[seed; 32]).expect("32 bytes"))
+    }
+
+    /// Makes this backend's key the only one in the file.
+    pub(crate) fn publish(&self, file: &Path) -> Result<()> {
+        let x = URL_SAFE_NO_PAD.encode(self.0.public_key());
+        let keys = json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "x": x}]});
+        Ok(std::fs::write(file, keys.to_string())?)
+    }
+
+    /// A token that expires in so many seconds.
+    pub(crate) fn token(&self, algorithm: &str, user: &str, life_seconds: i64) -> String {
+        let jti = rand::random::<u32>().to_string();
+        let exp = now_seconds() + life_seconds;
+        let claims = json!({"sub": user, "aud": "roost", "exp": exp, "jti": jti, "name": "Ann"});
+        self.sign(algorithm, claims)
+    }
+
+    /// Returns a token as identity providers issue it, so many seconds ago. It lives for an hour.
+    pub(crate) fn provider_token(&self, user: &str, age_seconds: i64) -> String {
+        let iat = now_seconds() - age_seconds;
+        let claims = json!({"sub": user, "aud": "roost", "iat": iat, "exp": iat + 3_600});
+        self.sign("EdDSA", claims)
+    }
+
+    fn sign(&self, algorithm: &str, claims: Value) -> String {
+        let parts = [json!({"alg": algorithm}), claims];
+        let signed = parts.map(|it| URL_SAFE_NO_PAD.encode(it.to_string()));
+        let signed = signed.join(".");
+        let signature = match algorithm {
+            "none" => String::new(),
+            _ => URL_SAFE_NO_PAD.encode(self.0.sign(signed.as_bytes())),
+        };
+        format!("{signed}.{signature}")
+    }
+}
+
+fn now_seconds() -> i64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    now.unwrap_or_default().as_secs().cast_signed()
+}
+
+/// Calls the HTTP API with the token of a service.
+pub(crate) struct Api<'a>(pub(crate) &'a Lab, pub(crate) String);
+
+impl Api<'_> {
+    /// Makes a call such as `PUT users/42` at node `k`, again after the status 503, and expects this status.
+    pub(crate) async fn call(&self, k: u16, call: &str, body: Value, status: u16) -> Result<Value> {
+        let Self(lab, token) = self;
+        let url = lab.cluster.node(k).web_url();
+        let address = url.trim_start_matches("http://").parse()?;
+        let (line, body) = (call.replace(' ', " /api/v1/"), body.to_string());
+        let request = format!(
+            "{line} HTTP/1.0\r\nauthorization: Bearer {token}\r\ncontent-length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        let (got, answer) = until(LIMIT, call, async || {
+            Ok(Some(exchange(address, &request).await?).filter(|(got, _)| *got != 503))
+        })
+        .await?;
+        ensure!(got == status, "{call}: {got}, not {status}: {answer}");
+        Ok(serde_json::from_str(&answer)?)
+    }
+}
+
+/// A webhook whose calls the test answers one by one.
+pub(crate) struct Webhook(TcpListener);
+
+/// A call of a webhook. It fails if it is dropped without an answer.
+pub(crate) struct Call {
+    pub(crate) request: String,
+    pub(crate) messages: Vec<Value>,
+    stream: TcpStream,
+}
+
+impl Webhook {
+    pub(crate) async fn open() -> Result<Self> {
+        Ok(Self(TcpListener::bind("127.0.0.1:0").await?))
+    }
+
+    /// Its URL with this scheme and host.
+    pub(crate) fn url(&self, begin: &str) -> Result<String> {
+        Ok(format!("{begin}:{}/", self.0.local_addr()?.port()))
+    }
+
+    pub(crate) async fn next(&self) -> Result<Call> {
+        loop {
+            let (stream, _) = within(LIMIT, "a call of the webhook", self.0.accept()).await??;
+            // A node that is killed leaves a part of its call.
+            if let Ok(call) = Call::read(stream).await {
+                return Ok(call);
+            }
+        }
+    }
+
+    pub(crate) fn has_a_connection(self) -> Result<bool> {
+        Ok(self.0.into_std()?.accept().is_ok())
+    }
+}
+
+impl Call {
+    async fn read(mut stream: TcpStream) -> Result<Self> {
+        let (mut reader, mut head) = (BufReader::new(&mut stream), String::new());
+        while !head.ends_with("\r\n\r\n") {
+            ensure!(reader.read_line(&mut head).await? > 0, "no whole call");
+        }
+        let mut lines = head.lines();
+        let length = lines.find_map(|line| line.strip_prefix("content-length: "));
+        let mut body = vec![0; length.context("no length")?.parse()?];
+        reader.read_exact(&mut body).await?;
+        let mut call: Value = serde_json::from_slice(&body)?;
+        Ok(Self {
+            request: head + std::str::from_utf8(&body)?,
+            messages: serde_json::from_value(call["messages"].take())?,
+            stream,
+        })
+    }
+
+    /// `status` may be followed by headers.
+    pub(crate) async fn answer(mut self, status: &str, body: &str) {
+        let length = body.len();
+        let answer = format!("HTTP/1.0 {status}\r\ncontent-length: {length}\r\n\r\n{body}");
+        // A node that has gone meanwhile repeats its call.
+        drop(self.stream.write_all(answer.as_bytes()).await);
+    }
+}
+
+/// The bot of the README, as a process.
+pub(crate) struct Bot {
+    pub(crate) process: Child,
+    address: SocketAddr,
+}
+
+impl Bot {
+    pub(crate) async fn start(secret: &str) -> Result<Self> {
+        let address = SocketAddr::from(([127, 0, 0, 1], roost_local::free_base_port(1)? + 1));
+        let process = Command::new("python3")
+            .arg(project().join(BOT_FILE))
+            .env("SECRET", secret)
+            .env("PORT", address.port().to_string())
+            .stderr(Stdio::null())
+            .kill_on_drop(true)
+            .spawn()
+            .context("this test needs python3")?;
+        let is_open = async || Ok(TcpStream::connect(address).await.ok());
+        until(LIMIT, "the port of the bot", is_open).await?;
+        Ok(Self { process, address })
+    }
+
+    /// The body of its answer, if the status is 200.
+    pub(crate) async fn ask(&self, request: &str) -> Result<String> {
+        let (status, body) = exchange(self.address, request).await?;
+        ensure!(status == 200, "the bot has answered {status}");
+        Ok(body)
+    }
+}
+
+/// Returns the status and the body of an answer that ends with its connection.
+async fn exchange(address: SocketAddr, request: &str) -> Result<(u16, String)> {
+    let (mut stream, mut answer) = (TcpStream::connect(address).await?, String::new());
+    stream.write_all(request.as_bytes()).await?;
+    within(LIMIT, "an answer", stream.read_to_string(&mut answer)).await??;
+    let (head, body) = answer.split_once("\r\n\r\n").context("no answer")?;
+    let status = head.split(' ').nth(1).context("no status")?;
+    Ok((status.parse()?, body.to_owned()))
+}

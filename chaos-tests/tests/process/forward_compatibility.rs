@@ -1,0 +1,109 @@
+//! What a client of a later version may expect of this server.
+
+use anyhow::{Context as _, Result, bail, ensure};
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use prost::Message as _;
+use roost_chaos_tests::test_cluster::{Lab, Setup, within};
+use roost_proto::v1::server_frame::Frame;
+use roost_proto::v1::{self, ClientFrame, Code, ServerFrame, client_frame};
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic::transport::Channel;
+
+use crate::{ANN, LIMIT};
+
+/// A number that no enumeration has.
+const UNKNOWN: i32 = 1_000;
+
+/// `ClientFrame`, with contents that this version does not have.
+#[derive(prost::Message)]
+struct LaterFrame {
+    #[prost(bytes = "bytes", optional, tag = "1")]
+    hello: Option<Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    send: Option<Bytes>,
+    #[prost(bool, tag = "1000")]
+    unknown: bool,
+}
+
+/// The frame, with an unknown field in its content.
+fn later(frame: client_frame::Frame) -> Result<LaterFrame> {
+    let encoded = ClientFrame { frame: Some(frame) }.encode_to_vec();
+    let mut frame = LaterFrame::decode(&encoded[..])?;
+    let unknown = LaterFrame {
+        unknown: true,
+        ..LaterFrame::default()
+    }
+    .encode_to_vec();
+    for content in [&mut frame.hello, &mut frame.send].into_iter().flatten() {
+        *content = [&content[..], &unknown].concat().into();
+    }
+    Ok(frame)
+}
+
+/// Goal: unknown fields are ignored, a message of an unknown kind is refused and holds up no other, and an unknown frame ends the session
+/// with a reason. Nothing is dropped in silence.
+#[tokio::test]
+async fn unknown_fields_are_ignored_and_unknown_kinds_and_frames_refused() -> Result<()> {
+    let lab = Lab::start(Setup::nodes(1).shards(1)).await?;
+    let ann = lab.add_device(ANN, "phone").await?;
+    let hello = later(client_frame::Frame::Hello(v1::Hello {
+        user: ann.user,
+        device: ann.device,
+        key: ann.key,
+        ..v1::Hello::default()
+    }))?;
+    let (frames, sent) = futures::channel::mpsc::unbounded();
+    let channel = Channel::from_shared(lab.cluster.node(1).client_url())?
+        .connect()
+        .await?;
+    let mut grpc = tonic::client::Grpc::new(channel);
+    grpc.ready().await?;
+    let request = tonic::Request::new(stream::iter([hello]).chain(sent));
+    let path = PathAndQuery::from_static("/roost.v1.Messaging/Session");
+    let answers = grpc.streaming(
+        request,
+        path,
+        tonic_prost::ProstCodec::<LaterFrame, ServerFrame>::default(),
+    );
+    let mut answers = answers.await?.into_inner();
+    let mut next = async || {
+        within(LIMIT, "a frame", answers.message())
+            .await??
+            .and_then(|it| it.frame)
+            .context("the end")
+    };
+    let Frame::Welcome(welcome) = next().await? else {
+        bail!("no welcome");
+    };
+
+    for (position, kind, code) in [
+        (1, UNKNOWN, Some(Code::Invalid)),
+        (2, v1::Kind::Text.into(), None),
+    ] {
+        frames.unbounded_send(later(client_frame::Frame::Send(v1::Send {
+            id: format!("m{position}"),
+            to: ANN.to_owned(),
+            chain: 1,
+            position,
+            kind,
+            sent_at_ms: welcome.server_time_ms,
+            ..v1::Send::default()
+        }))?)?;
+        let answer = next().await?;
+        ensure!(
+            matches!(&answer, Frame::Answer(it) if it.error.as_ref().map(v1::Error::code) == code),
+            "{answer:?}"
+        );
+    }
+    frames.unbounded_send(LaterFrame {
+        unknown: true,
+        ..LaterFrame::default()
+    })?;
+    let end = next().await?;
+    ensure!(
+        matches!(&end, Frame::Goodbye(it) if it.error.as_ref().map(v1::Error::code) == Some(Code::Invalid)),
+        "{end:?}"
+    );
+    lab.pass().await
+}

@@ -1,0 +1,276 @@
+//! Clusters that get more nodes, and lose some for good.
+
+use std::fs;
+
+use anyhow::{Context as _, Result, ensure};
+use futures::StreamExt as _;
+use roost_chaos_tests::cli::{self, Cli};
+use roost_chaos_tests::test_cluster::{Lab, Setup, until, within};
+use roost_client::{AttachOptions, Client, Incoming};
+use serde_json::Value;
+
+use crate::dev::{dev, nodes_are_gone, start};
+use crate::media::{PHOTOS, copies};
+use crate::{ANN, BOB, LIMIT};
+
+/// The nodes as `roost node list --json` shows them.
+async fn nodes(cli: &Cli) -> Result<Vec<Value>> {
+    let listed = cli.run(&["node", "list", "--json"]).await?;
+    listed.expect(cli::OK)?.json()
+}
+
+/// Waits until these nodes, and no others, are ready, and each shard has three replicas.
+async fn wait_for(cli: &Cli, names: &[&str], shards: u64) -> Result<()> {
+    until(LIMIT, &format!("replicas on {names:?}"), async || {
+        let nodes = nodes(cli).await?;
+        let mut named: Vec<&str> = nodes
+            .iter()
+            .filter_map(|node| node["name"].as_str())
+            .collect();
+        named.sort_unstable();
+        let replicas = nodes.iter().filter_map(|node| node["replicas"].as_u64());
+        let is_calm = |node: &Value| node["ready"] == true && node["arriving"] == 0;
+        let settled = nodes.iter().all(is_calm) && replicas.sum::<u64>() == 3 * (shards + 1);
+        Ok((named == names && settled).then_some(()))
+    })
+    .await
+}
+
+async fn send(cli: &Cli, text: &str) -> Result<()> {
+    let sent = cli.run(&["send", "--as", ANN, "--to", BOB, text]).await?;
+    sent.expect(cli::OK)?;
+    Ok(())
+}
+
+async fn expect_messages(cli: &Cli, texts: &[&str]) -> Result<()> {
+    let count = texts.len().to_string();
+    let listen = ["listen", "--as", BOB, "--count", &count, "--json"];
+    let came = cli.run(&listen).await?.expect(cli::OK)?.json()?;
+    let bodies: Vec<&str> = came
+        .iter()
+        .filter_map(|entry| entry["body"].as_str())
+        .collect();
+    ensure!(bodies == texts, "{bodies:?}");
+    Ok(())
+}
+
+/// Goal: a cluster that began as one node becomes safe by itself. Method: `roost dev --nodes 1`, a message to an offline user,
+/// then `roost dev --nodes 3` on the same data. Each shard gets three replicas. No node can be removed then, and the refusal
+/// says why. The first node's directory is deleted, and the other two still have the message.
+#[tokio::test]
+async fn one_node_becomes_three() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let data_dir = directory.path().join("dev");
+    let base_port = roost_local::free_base_port(3)?;
+    let urls = |first: u16| -> Vec<String> {
+        let ports = (1..=3).map(|k| first + k);
+        ports.map(|port| format!("127.0.0.1:{port}")).collect()
+    };
+    let token = data_dir.join("admin.token");
+    let cli = Cli::at(
+        &urls(base_port),
+        &urls(base_port + 250),
+        directory.path(),
+        token,
+    )?;
+    let mut running = start(&data_dir, base_port, &["--nodes", "1", "--shards", "4"]).await?;
+    for user in [ANN, BOB] {
+        let add = ["account", "add", user, "--device", "phone"];
+        cli.run(&add).await?.expect(cli::OK)?;
+    }
+    send(&cli, "to one node").await?;
+    running.kill().await?;
+    nodes_are_gone(base_port).await?;
+
+    let mut running = start(&data_dir, base_port, &["--nodes", "3"]).await?;
+    wait_for(&cli, &["node-1", "node-2", "node-3"], 4).await?;
+    let refused = cli.run(&["node", "remove", "node-2"]).await?;
+    let refused = refused.expect(cli::REFUSED)?;
+    ensure!(
+        refused.stderr.contains("nowhere to go"),
+        "{}",
+        refused.stderr
+    );
+    // SIGKILL of `roost dev` also ends its nodes.
+    running.kill().await?;
+    nodes_are_gone(base_port).await?;
+
+    // The first node's disk is lost. It starts again with an empty one, and waits to take its own place.
+    fs::remove_dir_all(data_dir.join("node-1"))?;
+    let running = dev(&data_dir, base_port, &[])?.spawn()?;
+    expect_messages(&cli, &["to one node"]).await?;
+    drop(running);
+    nodes_are_gone(base_port).await
+}
+
+/// Goal: nodes join and leave while a user is away, and nothing is lost. Method: three nodes; a message and a photograph; a fourth
+/// node joins and gets replicas; node 1, which founded the cluster, is removed. It has left only when the other three have the
+/// photograph. Its process is killed, and the messages arrive. The removed node's old disk is refused.
+#[tokio::test]
+async fn a_node_joins_and_another_leaves() -> Result<()> {
+    // Nodes look every second where files belong, not every minute.
+    let setup = Setup::nodes(4).shards(4).alone();
+    let setup = setup.toml("[storage]\nreclaim_ms = 60000");
+    let mut lab = Lab::prepare(setup, |config| config.founders(3))?;
+    for k in 1..=3 {
+        lab.cluster.node_mut(k).start()?;
+    }
+    for k in 1..=3 {
+        lab.cluster.node_mut(k).wait_ready().await?;
+    }
+    let cli = Cli::new(&lab.cluster, lab.directory())?;
+    for user in [ANN, BOB] {
+        let add = ["account", "add", user, "--device", "phone"];
+        cli.run(&add).await?.expect(cli::OK)?;
+    }
+    send(&cli, "to three nodes").await?;
+    let photo = format!("{PHOTOS}coffee.jpg");
+    let send_photo = ["send", "--as", ANN, "--to", BOB, "--file", &photo, ""];
+    cli.run(&send_photo).await?.expect(cli::OK)?;
+    lab.cluster.node_mut(4).start()?;
+    lab.cluster.node_mut(4).wait_ready().await?;
+    wait_for(&cli, &["node-1", "node-2", "node-3", "node-4"], 4).await?;
+
+    let removed = cli
+        .run(&["node", "remove", "node-1"])
+        .await?
+        .expect(cli::OK)?;
+    ensure!(removed.stdout.contains("has left"), "{}", removed.stdout);
+    let copies = copies(&lab, &[2, 3, 4])?;
+    ensure!(copies == 3, "{copies} copies of the photograph");
+    until(LIMIT, "the removed node says so", async || {
+        let answer = lab.cluster.node(1).get("/readyz").await?;
+        Ok(answer.body.contains("has left the cluster").then_some(()))
+    })
+    .await?;
+    lab.kill(1).await?;
+    wait_for(&cli, &["node-2", "node-3", "node-4"], 4).await?;
+    send(&cli, "to the others").await?;
+    let texts = ["to three nodes", "coffee.jpg (48 kB)", "to the others"];
+    expect_messages(&cli, &texts).await?;
+
+    lab.cluster.node_mut(1).start()?;
+    let ended = lab.cluster.node_mut(1).wait_ready().await.err();
+    let ended = ended.context("the removed node is ready")?.to_string();
+    ensure!(ended.contains("has left its cluster"), "{ended}");
+    lab.pass().await
+}
+
+/// The texts of the messages that a phone receives, up to this one.
+async fn receive(phone: &Client, last: &str) -> Result<Vec<String>> {
+    let receive = async {
+        let mut texts = Vec::new();
+        while texts.last().is_none_or(|text| text != last) {
+            let incoming = phone.entries().next().await;
+            if let Incoming::Delivery(delivery) = incoming.context("the phone's client ended")? {
+                phone.ack(delivery.cursor());
+                texts.push(String::from_utf8(delivery.envelope.body.to_vec())?);
+            }
+        }
+        Ok(texts)
+    };
+    within(LIMIT, last, receive).await?
+}
+
+/// Goal: after the loss of most disks the cluster continues with what is left, but only if an administrator says so, and nothing that is
+/// sent later is lost. Method: three nodes. Bob's phone is away. His tablet has a message that node 1 lacks, and the other two nodes
+/// lose their disks. Recovery is refused until the lost nodes are named, and refused if a named node runs. The phone gets the message
+/// that has waited, both get all new ones, and the lost disks stay out.
+#[tokio::test]
+async fn a_majority_is_lost_and_given_up() -> Result<()> {
+    let mut lab = Lab::start(Setup::nodes(3).shards(2).alone()).await?;
+    let cli = Cli::new(&lab.cluster, lab.directory())?;
+    for user in [ANN, BOB] {
+        let add = ["account", "add", user, "--device", "phone"];
+        cli.run(&add).await?.expect(cli::OK)?;
+    }
+    let tablet = lab.add_device(BOB, "tablet").await?;
+    let tablet = Client::connect(lab.anywhere(&tablet).attach(AttachOptions::default()))?;
+    send(&cli, "still here").await?;
+    receive(&tablet, "still here").await?;
+    let recover = async |shard: &str, options: &[&str]| {
+        let recover = ["shard", "recover", shard, "--accept-data-loss"];
+        cli.run(&[&recover[..], options].concat()).await
+    };
+    let lost = ["--lost", "node-2,node-3"];
+    for (shard, lost, why) in [
+        ("0", &[][..], "needs no recovery"),
+        ("meta", &lost[..], "node-2 answers"),
+    ] {
+        let refused = recover(shard, lost).await?.expect(cli::REFUSED)?;
+        ensure!(refused.stderr.contains(why), "{}", refused.stderr);
+    }
+    lab.kill(1).await?;
+    send(&cli, "only on lost disks").await?;
+    receive(&tablet, "only on lost disks").await?;
+    lab.kill(2).await?;
+    lab.kill(3).await?;
+    lab.cluster.node_mut(1).start()?;
+
+    let told = until(LIMIT, "node 1 answers", async || {
+        let told = recover("all", &[&lost[..], &["--dry-run"]].concat()).await?;
+        Ok((told.code == cli::OK).then_some(told.stdout))
+    })
+    .await?;
+    let loses = told.matches("loses what was accepted after").count();
+    ensure!(loses == 3, "{told}");
+    for shard in ["0", "meta"] {
+        let refused = recover(shard, &[]).await?.expect(cli::REFUSED)?;
+        ensure!(refused.stderr.contains("--lost"), "{}", refused.stderr);
+    }
+    recover("all", &lost).await?.expect(cli::OK)?;
+    let new = ["one", "two", "three"];
+    for text in new {
+        send(&cli, text).await?;
+    }
+    let received = receive(&tablet, "three").await?;
+    ensure!(received == new, "{received:?}");
+    expect_messages(&cli, &["still here", "one", "two", "three"]).await?;
+    let status = cli.run(&["status"]).await?.expect(cli::OK)?;
+    let told = status.stdout.matches("was recovered from node-1").count();
+    ensure!(told == 3, "{}", status.stdout);
+
+    lab.cluster.node_mut(2).start()?;
+    let ended = lab.cluster.node_mut(2).wait_ready().await.err();
+    let ended = ended.context("the lost node is ready")?.to_string();
+    ensure!(ended.contains("has left its cluster"), "{ended}");
+    lab.pass().await
+}
+
+/// Goal: if most nodes run again without their stores, `shard recover` says what to do, and that
+/// advice works.
+#[tokio::test]
+async fn running_nodes_without_their_stores_are_no_majority() -> Result<()> {
+    let mut lab = Lab::start(Setup::nodes(3).shards(1)).await?;
+    let cli = Cli::new(&lab.cluster, lab.directory())?;
+    let cli = cli.admin_through(lab.cluster.node(1).admin_url());
+    lab.add_device(ANN, "phone").await?;
+    for k in [2, 3] {
+        lab.kill(k).await?;
+    }
+    for k in [2, 3] {
+        let node = lab.cluster.node_mut(k);
+        fs::remove_dir_all(node.data_dir().join("store"))?;
+        node.start()?;
+    }
+    let recover = ["shard", "recover", "all", "--accept-data-loss"];
+    let advice = "stop these nodes, and repeat the command with --lost node-2,node-3";
+    until(LIMIT, advice, async || {
+        let output = cli.run(&recover).await?;
+        let text = output.stdout + &output.stderr;
+        ensure!(!text.contains("needs no recovery"), "{text}");
+        Ok(text.contains(advice).then_some(()))
+    })
+    .await?;
+
+    for k in [2, 3] {
+        lab.kill(k).await?;
+    }
+    let recover = [&recover[..], &["--lost", "node-2,node-3"]].concat();
+    until(LIMIT, "a recovery", async || {
+        Ok((cli.run(&recover).await?.code == cli::OK).then_some(()))
+    })
+    .await?;
+    lab.add_device(BOB, "phone").await?;
+    lab.pass().await
+}

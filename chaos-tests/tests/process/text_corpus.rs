@@ -1,0 +1,84 @@
+//! Real text to send: Debian's `fortunes`, or, if they cannot be installed, the documents of the crates in cargo's registry.
+
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+use std::{env, fs};
+
+use anyhow::{Context as _, Result, ensure};
+use tokio::process::Command;
+use tokio::time::timeout;
+
+const DIRECTORY: &str = "/usr/share/games/fortunes";
+const INSTALL_LIMIT: Duration = Duration::from_secs(120);
+
+/// `count` lines of real text.
+pub(crate) async fn lines(count: usize) -> Result<Vec<String>> {
+    if !Path::new(DIRECTORY).exists() {
+        install().await;
+    }
+    let mut lines = fortunes().unwrap_or_default();
+    if lines.len() < count {
+        println!("no text from {DIRECTORY} (Debian's package `fortunes`): using that of crates");
+        lines = documents(count)?;
+    }
+    lines.truncate(count);
+    ensure!(
+        lines.len() == count,
+        "{} lines of text, not {count}: install Debian's package `fortunes`",
+        lines.len()
+    );
+    Ok(lines)
+}
+
+/// Needs root and a package server. A failure is ignored, because the documents can be used instead.
+async fn install() {
+    let mut apt = Command::new("apt-get");
+    apt.args(["install", "-y", "-q", "--no-install-recommends", "fortunes"])
+        .env("DEBIAN_FRONTEND", "noninteractive")
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .kill_on_drop(true);
+    let _ = timeout(INSTALL_LIMIT, apt.status()).await;
+}
+
+/// Lines of the text files, without index files, empty lines and separators.
+fn fortunes() -> Result<Vec<String>> {
+    let mut files: Vec<_> = fs::read_dir(DIRECTORY)
+        .context("fortunes is not installed")?
+        .filter_map(|entry| Some(entry.ok()?.path()))
+        .filter(|path| path.is_file() && path.extension().is_none())
+        .collect();
+    files.sort();
+    let texts = files
+        .iter()
+        .filter_map(|file| fs::read_to_string(file).ok());
+    Ok(texts
+        .flat_map(|text| text.lines().map(str::to_owned).collect::<Vec<_>>())
+        .filter(|line| !line.trim().is_empty() && line != "%")
+        .collect())
+}
+
+/// Lines from the documents of the crates in cargo's registry, until there are enough.
+fn documents(count: usize) -> Result<Vec<String>> {
+    let home = env::var_os("CARGO_HOME").map(PathBuf::from);
+    let home = home.or_else(|| Some(PathBuf::from(env::var_os("HOME")?).join(".cargo")));
+    let sources = home.context("no home directory")?.join("registry/src");
+    let mut lines = Vec::new();
+    for registry in fs::read_dir(&sources).context("cargo's registry has no sources")? {
+        let mut crates: Vec<PathBuf> = fs::read_dir(registry?.path())?
+            .filter_map(|entry| Some(entry.ok()?.path()))
+            .collect();
+        crates.sort();
+        for document in crates.iter().map(|source| source.join("README.md")) {
+            if lines.len() >= count {
+                return Ok(lines);
+            }
+            let text = fs::read_to_string(document).unwrap_or_default();
+            let told = text.lines().filter(|line| !line.trim().is_empty());
+            lines.extend(told.map(str::to_owned));
+        }
+    }
+    Ok(lines)
+}

@@ -1,0 +1,138 @@
+//! A shard without a majority beside shards that have one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use futures::future::try_join_all;
+use roost_chaos_tests::nemesis::clock::{self, Wrong};
+use roost_chaos_tests::recording_client::Witness;
+use roost_chaos_tests::test_cluster::{Lab, Setup, within};
+use roost_client::{Client, SendOptions};
+
+use crate::{ANN, LIMIT};
+
+const SHARDS: u32 = 8;
+/// Users of the silent shard. Four of them fill a session.
+const SILENT_USERS: usize = 8;
+const PIPELINE: usize = 256;
+
+const A_MINUTE: Wrong = Wrong {
+    ahead: 60,
+    gains_ms: 0,
+};
+
+/// Goal: a shard without a majority never delays what a session sends to other shards. Method: kill two of five nodes, so
+/// that some shards lose two of three replicas. One client keeps full pipelines to eight users of such a shard, and sends to
+/// one user of each shard with a majority. The latter messages are accepted at once, the others as soon as a node is back.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_shard_without_a_majority_holds_up_no_other() -> Result<()> {
+    let mut lab = Lab::start(Setup::nodes(5).shards(SHARDS).alone()).await?;
+    let holders = lab.holders().await?;
+    let (dead, silent) = victims(&holders, lab.shard_of(ANN)).context("no two nodes to kill")?;
+    let has_majority = |shard: &u32| holders[shard].difference(&dead).count() > 1;
+
+    let ann = lab.add_device(ANN, "phone").await?;
+    let mut silent_users = Vec::new();
+    for user in users_of(&lab, silent).take(SILENT_USERS) {
+        silent_users.push(lab.add_device(&user, "phone").await?.user);
+    }
+    let mut users = Vec::new();
+    for shard in holders.keys().filter(|shard| has_majority(shard)) {
+        let user = users_of(&lab, *shard)
+            .next()
+            .context("no name for one of the shards")?;
+        users.push(lab.add_device(&user, "phone").await?.user);
+    }
+    let sender = Witness::connect(&lab.history, lab.through(1, &ann))?;
+    for k in &dead {
+        lab.kill(*k).await?;
+    }
+
+    let pipelines = silent_users.iter().map(|to| fill(sender.client(), to));
+    let mut pipelines = pin!(try_join_all(pipelines));
+    let bodies = vec![b"hello".to_vec(); 50];
+    for round in 0..5 {
+        let prefix = format!("round-{round}");
+        let others = users
+            .iter()
+            .map(|to| sender.send_all(to, &prefix, &bodies, LIMIT));
+        tokio::select! {
+            answered = &mut pipelines => bail!("a shard without a majority answered {answered:?}"),
+            sent = within(Duration::from_secs(20), &prefix, try_join_all(others)) => drop(sent??),
+        }
+    }
+    let back = dead.first().context("no node was killed")?;
+    lab.restart(*back).await?;
+    let accepted = within(LIMIT, "what had to wait", pipelines).await??;
+    ensure!(accepted.iter().sum::<usize>() == SILENT_USERS * PIPELINE);
+    lab.pass().await
+}
+
+/// Goal: with half of the nodes dead, a shard with a majority serves, also after its nodes have restarted. Found on clusters
+/// of four, where a shard asked a majority of all nodes for the time. Method: kill all four nodes. The two that are a
+/// majority of Ann's shard start again, with clocks a minute ahead. Ann logs in and sends to a user of each shard with a
+/// majority.
+#[tokio::test]
+async fn a_shard_with_its_majority_needs_no_majority_of_the_cluster() -> Result<()> {
+    let mut lab = Lab::prepare(Setup::nodes(4).shards(SHARDS).alone(), |config| config)?;
+    for k in 1..=4 {
+        clock::prepare(&mut lab, k)?;
+    }
+    lab.cluster.start_all()?;
+    lab.cluster.wait_ready().await?;
+    let ann = lab.add_device(ANN, "phone").await?;
+    let holders = lab.holders().await?;
+    let alive: BTreeSet<u16> = holders[&lab.shard_of(ANN)]
+        .iter()
+        .copied()
+        .take(2)
+        .collect();
+    let mut users = Vec::new();
+    for (shard, _) in holders.iter().filter(|(_, nodes)| alive.is_subset(nodes)) {
+        let user = users_of(&lab, *shard)
+            .next()
+            .context("no name for one of the shards")?;
+        users.push(lab.add_device(&user, "phone").await?.user);
+    }
+    lab.fault(format!("kill -9 of all; nodes {alive:?} start again"));
+    lab.cluster.kill_all().await?;
+    for k in &alive {
+        A_MINUTE.tell(&lab, *k)?;
+        lab.cluster.node_mut(*k).start()?;
+    }
+    let first = *alive.first().context("no node runs")?;
+    let sender = Witness::connect(&lab.history, lab.through(first, &ann))?;
+    for to in &users {
+        sender
+            .send_all(to, "half", &[b"hello".to_vec()], LIMIT)
+            .await?;
+    }
+    lab.pass().await
+}
+
+/// Sends as many messages as a conversation may have unanswered, and returns how many are accepted in the end.
+async fn fill(client: &Client, to: &str) -> Result<usize> {
+    let mut handles = Vec::new();
+    for _ in 0..PIPELINE {
+        handles.push(client.send(to, "hello", SendOptions::default()).await?);
+    }
+    let answers = try_join_all(handles).await?;
+    Ok(answers.iter().filter(|answer| answer.is_accepted()).count())
+}
+
+fn users_of(lab: &Lab, shard: u32) -> impl Iterator<Item = String> {
+    let names = (0..10_000).map(|number| format!("+1555000{number:04}"));
+    names.filter(move |user| user != ANN && lab.shard_of(user) == shard)
+}
+
+/// Two nodes, not the first, whose death silences a shard, and that shard. The shard `spared` keeps its majority.
+fn victims(holders: &BTreeMap<u32, BTreeSet<u16>>, spared: u32) -> Option<(BTreeSet<u16>, u32)> {
+    let pairs = (2..=5).flat_map(|a| (a + 1..=5).map(move |b| BTreeSet::from([a, b])));
+    let mut pairs = pairs.filter(|pair| !pair.is_subset(&holders[&spared]));
+    pairs.find_map(|pair| {
+        let (silent, _) = holders.iter().find(|(_, nodes)| pair.is_subset(nodes))?;
+        Some((pair, *silent))
+    })
+}

@@ -1,0 +1,336 @@
+//! The chat in a real browser.
+
+use std::fs::{self, File};
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use futures::StreamExt as _;
+use prost::Message as _;
+use roost_chaos_tests::cli::{self, Cli};
+use roost_chaos_tests::test_cluster::{Lab, Setup, until, within};
+use roost_chaos_tests::xmpp::Account;
+use roost_client::wire::accounts::Profile;
+use roost_client::{
+    Accounts, AttachOptions, Client, Credentials, Incoming, Kind, OwnAccount, SendOptions, file_of,
+};
+use roost_local::Texts;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::process::Command;
+
+use crate::examples::{javascript_modules, project, run};
+use crate::media::PHOTOS;
+use crate::{CAROL, LIMIT};
+
+const CONVERSE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/converse");
+const LOCKFILE: &str = "package-lock.json";
+const ANN: &str = "+4915100000001";
+const BOB: &str = "+4915100000002";
+
+/// Makes a group with everybody, sends a photograph there, and asks a question.
+async fn make_group(lab: &Lab, carol: &Credentials, account: &OwnAccount) -> Result<()> {
+    let others = vec![ANN.to_owned(), BOB.to_owned()];
+    let group = account.create_group("Sunday", others).await?;
+    let client = Client::connect(lab.anywhere(carol))?;
+    let photo = photo();
+    let file = account.upload(&photo, &group.group, |_, _| ()).await?;
+    let options = SendOptions::default().kind(Kind::File);
+    let sending = client.send(&*group.group, file.encode_to_vec(), options);
+    sending.await?.await?;
+    let question = SendOptions::default().kind(Kind::Text);
+    let sending = client.send(group.group, "Who brings the cake?", question);
+    sending.await?.await?;
+    client.close().await;
+    Ok(())
+}
+
+/// The metric that counts sessions of all protocols.
+const SESSIONS: &str = "roost_session_open_sessions";
+
+fn photo() -> PathBuf {
+    Path::new(PHOTOS).join("coffee.jpg")
+}
+
+/// Plays a script of `web/tests` with a cluster that serves the chat: the script gets the node's URL, two phone numbers and `last`.
+async fn play(script: &str, files: &Path, last: &Path) -> Result<()> {
+    play_below("", script, files, last).await
+}
+
+/// As [`play`], with `base_path` in each node's public URL.
+async fn play_below(base_path: &str, script: &str, files: &Path, last: &Path) -> Result<()> {
+    let modules = javascript_modules().await?;
+    let directory = tempfile::tempdir()?;
+    let mut texts = Texts::start(directory.path()).await?;
+    let web = format!("[web]\nfiles = {files:?}");
+    let mut lab = Lab::prepare(Setup::nodes(3), |config| config.texts(&texts).toml(web))?;
+    for k in 1..=3 {
+        let node = lab.cluster.node_mut(k);
+        let url = node.web_url() + base_path;
+        node.overrides_mut().toml = format!("web.url = {url:?}");
+    }
+    lab.cluster.start_all()?;
+    lab.cluster.wait_ready().await?;
+
+    let mut browser = Command::new("node");
+    browser
+        .current_dir(project())
+        .env("ROOST_MODULES", modules)
+        .arg(format!("web/tests/{script}"))
+        .arg(lab.cluster.node(1).web_url() + base_path)
+        .args([ANN, BOB])
+        .arg(last)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .kill_on_drop(true);
+    let mut browser = browser.spawn().context("this test needs Node.js")?;
+    let mut answers = browser.stdin.take().context("standard input is no pipe")?;
+    let printed = browser
+        .stdout
+        .take()
+        .context("standard output is no pipe")?;
+    let mut printed = BufReader::new(printed).lines();
+    let playing = async {
+        loop {
+            let answer = tokio::select! {
+                text = texts.next() => format!("{} {}\n", text.to, text.pin()),
+                line = printed.next_line() => match line?.as_deref() {
+                    Some("kill the node") => {
+                        lab.kill(1).await?;
+                        "killed\n".to_owned()
+                    }
+                    Some("start the node") => {
+                        lab.restart(1).await?;
+                        "started\n".to_owned()
+                    }
+                    Some(other) => bail!("the browser says {other}"),
+                    None => return anyhow::Ok(browser.wait().await?),
+                },
+            };
+            answers.write_all(answer.as_bytes()).await?;
+        }
+    };
+    let status = within(3 * LIMIT, "the end of the conversation", playing).await??;
+    ensure!(status.success(), "{status}");
+    lab.pass().await
+}
+
+/// The directory with the chat.
+fn built() -> Result<PathBuf> {
+    let files = std::env::var_os("ROOST_WEB");
+    let files = files.context("set ROOST_WEB to the directory that `cargo xtask web` prints")?;
+    Ok(files.into())
+}
+
+/// Goal: a text or picture that somebody has sent is not lost, whatever happens to the node, the page and the network, and pictures tell no
+/// place. Method: two people write in Chromium. Their node is killed, the page is opened again, also during an upload, and the network is
+/// away for a while.
+#[tokio::test]
+async fn texts_in_a_browser_survive_their_node_and_a_reload() -> Result<()> {
+    play("promise.mjs", &built()?, &photo()).await
+}
+
+/// Goal: people make a group, send pictures there, react, reply, edit and delete, leave it, and join by a link. Method: two people in
+/// Chromium, one of them with a phone.
+#[tokio::test]
+async fn a_group_in_a_browser() -> Result<()> {
+    play("group.mjs", &built()?, &photo()).await
+}
+
+/// Goal: tabs and devices of one person lose, double and reorder nothing, and signing out leaves nothing behind. Method: Ann writes from two
+/// tabs, of which the browser stops one, links a second device, and signs it out. Bob uses the back button, and deletes his account.
+#[tokio::test]
+async fn tabs_and_devices_in_a_browser() -> Result<()> {
+    play("devices.mjs", &built()?, Path::new("")).await
+}
+
+/// Goal: the core of the web app works in each browser engine, also against a hostile sender.
+#[tokio::test]
+async fn the_web_app_works_in_chromium() -> Result<()> {
+    play("engines.mjs", &built()?, Path::new("chromium")).await
+}
+
+#[tokio::test]
+async fn the_web_app_works_in_firefox() -> Result<()> {
+    play("engines.mjs", &built()?, Path::new("firefox")).await
+}
+
+#[tokio::test]
+async fn the_web_app_works_in_webkit() -> Result<()> {
+    play("engines.mjs", &built()?, Path::new("webkit")).await
+}
+
+/// Goal: the bot and the page of `docs/WEB.md` run as printed. Method: they answer each other, next to the chats of their people.
+#[tokio::test]
+async fn the_examples_for_the_web_run() -> Result<()> {
+    let served = tempfile::tempdir()?;
+    for file in fs::read_dir(built()?)? {
+        let file = file?;
+        fs::copy(file.path(), served.path().join(file.file_name()))?;
+    }
+    play("examples.mjs", served.path(), served.path()).await
+}
+
+/// Goal: a message that comes while the chat is closed is stored, acknowledged and shown. Method: the browser gets a push message without
+/// content, and another page looks at its notifications. The chat is served below a path.
+#[tokio::test]
+async fn a_closed_chat_shows_what_came() -> Result<()> {
+    play_below("/team/chat", "notices.mjs", &built()?, Path::new("")).await
+}
+
+/// Goal: the site of `docs/examples` runs, and its users chat in `<roost-chat>`. A message waits for a first login, a reload adds no
+/// device, and the next user of a browser sees nothing of the last one. Method: three users in two browsers, on a page of another origin.
+#[tokio::test]
+async fn the_users_of_a_site_chat_in_its_page() -> Result<()> {
+    let (modules, files) = (javascript_modules().await?, built()?);
+    // No other test has this address, so the port stays free.
+    let address = TcpListener::bind("127.0.0.80:0")?.local_addr()?;
+    let site = format!("http://{address}");
+    let web = format!("[web]\nfiles = {files:?}\norigins = ['{site}']");
+    let settings = format!("{web}\n[app]\nkeys = '{site}/jwks.json'");
+    let mut lab = Lab::prepare(Setup::nodes(1), |config| config.toml(settings))?;
+    lab.cluster.start_all()?;
+    lab.cluster.wait_ready().await?;
+
+    let words = ["account", "token", "site", "--rights", "users,groups"];
+    let token = Cli::new(&lab.cluster, lab.directory())?.run(&words).await?;
+    let mut browser = Command::new("node");
+    browser
+        .env("ROOST_MODULES", modules)
+        .env("TOKEN", token.expect(cli::OK)?.stdout.trim())
+        .args(["web/tests/site.mjs", &lab.cluster.node(1).web_url(), &site])
+        .kill_on_drop(true);
+    within(3 * LIMIT, "the end of the conversation", run(&mut browser)).await??;
+    lab.pass().await
+}
+
+/// Makes a page with Converse.js, an XMPP client that was not written for Roost.
+async fn page_with_converse(directory: &Path) -> Result<()> {
+    let source = Path::new(CONVERSE);
+    let home = Path::new(env!("CARGO_TARGET_TMPDIR")).join("converse");
+    fs::create_dir_all(&home)?;
+    let lock = File::create(home.with_extension("lock"))?;
+    lock.lock()?;
+    let is_installed = || -> std::io::Result<bool> {
+        let installed = fs::read(home.join("node_modules").join(LOCKFILE));
+        Ok(installed.ok() == Some(fs::read(source.join(LOCKFILE))?))
+    };
+    if !is_installed()? {
+        for file in ["package.json", LOCKFILE] {
+            fs::copy(source.join(file), home.join(file))?;
+        }
+        run(Command::new("npm")
+            .args(["ci", "--ignore-scripts", "--no-audit", "--no-fund"])
+            .arg("--prefix")
+            .arg(&home))
+        .await?;
+        fs::copy(
+            source.join(LOCKFILE),
+            home.join("node_modules").join(LOCKFILE),
+        )?;
+    }
+    for file in ["index.html", "chat.js"] {
+        fs::copy(source.join(file), directory.join(file))?;
+    }
+    let packed = home.join("node_modules/converse.js/dist");
+    std::os::unix::fs::symlink(packed, directory.join("converse"))?;
+    Ok(())
+}
+
+/// An account with a name, and a device for XMPP. Returns the phone number and the password.
+async fn login(lab: &Lab, accounts: &Accounts, phone: &str, name: &str) -> Result<String> {
+    let device = lab.add_device(phone, "phone").await?;
+    let profile = Profile {
+        name: name.to_owned(),
+        ..Profile::default()
+    };
+    accounts.login(&device)?.set_profile(profile).await?;
+    let account = Account::add(accounts, &device).await?;
+    Ok(format!("{phone}/{}", account.password))
+}
+
+/// Goal: two people with an XMPP client in a browser talk, and see each other's photographs, also in a group with somebody who has a
+/// native client, and a node that dies does not end their conversation. Method: Converse.js over WebSocket, in two windows of Chromium.
+/// The node that both are connected to is killed and started again.
+#[tokio::test]
+async fn two_people_talk_with_an_xmpp_client_in_a_browser() -> Result<()> {
+    let modules = javascript_modules().await?;
+    let files = tempfile::tempdir()?;
+    page_with_converse(files.path()).await?;
+    let web = format!("[web]\nfiles = {:?}", files.path());
+    let mut lab = Lab::prepare(Setup::nodes(3), |config| config.toml(web))?;
+    lab.cluster.start_all()?;
+    lab.cluster.wait_ready().await?;
+
+    let carol = lab.add_device(CAROL, "phone").await?;
+    let accounts = Accounts::new(lab.cluster.client_urls())?.trust(lab.trust());
+    let account = accounts.login(&carol)?;
+    let mut browser = Command::new("node");
+    browser
+        .current_dir(project())
+        .env("ROOST_MODULES", modules)
+        .arg("chaos-tests/converse/two_people.mjs")
+        .arg(lab.cluster.node(1).web_url())
+        .arg(login(&lab, &accounts, ANN, "Ann").await?)
+        .arg(login(&lab, &accounts, BOB, "Bob").await?)
+        .arg(photo())
+        // Where to store pictures, for the documentation.
+        .args(std::env::var_os("ROOST_PICTURES"))
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .kill_on_drop(true);
+    let mut browser = browser.spawn().context("this test needs Node.js")?;
+    let mut answers = browser.stdin.take().context("standard input is no pipe")?;
+    let printed = browser
+        .stdout
+        .take()
+        .context("standard output is no pipe")?;
+    let mut printed = BufReader::new(printed).lines();
+    let mut said = Vec::new();
+    let talking = async {
+        while let Some(line) = printed.next_line().await? {
+            match &line[..] {
+                "restart the node" => {
+                    lab.kill(1).await?;
+                    lab.restart(1).await?;
+                    until(LIMIT, "both are connected again", async || {
+                        let sessions = lab.metric(1, SESSIONS).await?;
+                        Ok((sessions == Some(2.0)).then_some(()))
+                    })
+                    .await?;
+                    answers.write_all(b"restarted\n").await?;
+                }
+                "make a group" => {
+                    make_group(&lab, &carol, &account).await?;
+                    answers.write_all(b"group\n").await?;
+                }
+                _ => said.push(line),
+            }
+        }
+        anyhow::Ok(browser.wait().await?)
+    };
+    let status = within(3 * LIMIT, "the end of the conversation", talking).await??;
+    ensure!(
+        status.success() && said == ["they talk", "they still talk"],
+        "{status}: {said:?}"
+    );
+    let phone = Client::connect(lab.anywhere(&carol).attach(AttachOptions::default()))?;
+    let (mut entries, mut texts) = (phone.entries(), 0);
+    let (answer, file) = loop {
+        match within(LIMIT, "a photograph in the group", entries.next()).await? {
+            Some(Incoming::Delivery(delivery)) => match file_of(&delivery.envelope) {
+                Some(file) => break (delivery.envelope, file),
+                None => texts += 1,
+            },
+            Some(_) => {}
+            None => bail!("the client has ended"),
+        }
+    };
+    ensure!(answer.from == ANN && !answer.group.is_empty(), "{answer:?}");
+    ensure!(texts == 1, "{texts} texts");
+    let saving = account.download(ANN, &file, lab.directory(), |_, _| ());
+    let saved = within(LIMIT, "a download", saving).await??;
+    let same = std::fs::read(saved)? == std::fs::read(photo())?;
+    ensure!(same, "the photograph has changed");
+    lab.pass().await
+}

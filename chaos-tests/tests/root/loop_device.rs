@@ -1,0 +1,111 @@
+//! A small ext4 file system in a file that can lose power: unsynced data is gone, including the journal.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
+
+use crate::system_commands::run;
+
+/// Size of the image, a sparse file.
+const SIZE_BYTES: u64 = 1 << 30;
+/// Calls `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH` for every directory given. One process does it for all, so
+/// that they stop within microseconds. In Perl, which every Debian has, because an ioctl needs unsafe Rust.
+const SHUTDOWN: &str = r#"
+    my @open = map { open(my $d, "<", $_) or die "$_: $!"; $d } @ARGV;
+    my $flag = pack("L", 2);
+    for (@open) { ioctl($_, 0x8004587d, $flag) or die "ioctl: $!"; }
+"#;
+/// File that is written before the power loss and never synced. Its absence afterwards proves the fault.
+const CANARY: &str = "canary";
+const CANARY_BYTES: usize = 1 << 16;
+
+/// A mounted file system. It is unmounted when dropped.
+#[derive(Debug)]
+pub(crate) struct Disk {
+    image: PathBuf,
+    mount: PathBuf,
+}
+
+impl Disk {
+    /// Creates a file system in `image` and mounts it on `mount`.
+    pub(crate) fn create(image: PathBuf, mount: PathBuf) -> Result<Self> {
+        let root = fs::metadata("/proc/self").map(|own| std::os::unix::fs::MetadataExt::uid(&own));
+        ensure!(root? == 0, "power loss needs root: it mounts file systems");
+        File::create(&image)?.set_len(SIZE_BYTES)?;
+        fs::create_dir_all(&mount)?;
+        run(Command::new("mkfs.ext4")
+            .args(["-q", "-F", "-m", "0"])
+            .arg(&image))?;
+        let disk = Self { image, mount };
+        disk.mount()?;
+        // The node requires an empty directory.
+        fs::remove_dir(disk.mount.join("lost+found"))?;
+        run(&mut Command::new("sync"))?;
+        Ok(disk)
+    }
+
+    fn mount(&self) -> Result<()> {
+        run(Command::new("mount")
+            .args(["-o", "loop"])
+            .arg(&self.image)
+            .arg(&self.mount))
+    }
+
+    /// Writes the canary without syncing it.
+    pub(crate) fn write_canary(&self) -> Result<()> {
+        fs::write(self.mount.join(CANARY), vec![b'c'; CANARY_BYTES])
+            .context("cannot write the canary")
+    }
+
+    /// Mounts the file system again after a power loss. No process may have files open on it.
+    pub(crate) fn power_on(&self) -> Result<()> {
+        run(Command::new("umount").arg(&self.mount))?;
+        self.mount()?;
+        let canary = fs::read(self.mount.join(CANARY)).unwrap_or_default();
+        ensure!(
+            canary != vec![b'c'; CANARY_BYTES],
+            "{} still has unsynced data, so no power was lost",
+            self.mount.display()
+        );
+        let _ = fs::remove_file(self.mount.join(CANARY));
+        Ok(())
+    }
+}
+
+impl Drop for Disk {
+    fn drop(&mut self) {
+        let _ = run(Command::new("umount").arg("--lazy").arg(&self.mount));
+    }
+}
+
+/// All file systems lose power at once.
+pub(crate) fn power_off(disks: &[Disk]) -> Result<()> {
+    let mounts = disks.iter().map(|disk| disk.mount.as_path());
+    run(Command::new("perl")
+        .args(["-e", SHUTDOWN])
+        .args(mounts.map(Path::as_os_str)))
+}
+
+/// Goal: the simulated power loss is real. Method: one synced and one unsynced file; after the power loss only the first
+/// exists.
+#[test]
+fn only_synced_files_survive_a_power_loss() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let disk = Disk::create(
+        directory.path().join("image"),
+        directory.path().join("mount"),
+    )?;
+    let kept = disk.mount.join("kept");
+    let file = File::create(&kept)?;
+    std::io::Write::write_all(&mut &file, b"synced")?;
+    file.sync_all()?;
+    disk.write_canary()?;
+    let disks = [disk];
+    power_off(&disks)?;
+    drop(file);
+    disks[0].power_on()?;
+    ensure!(fs::read(&kept)? == b"synced", "the synced file is damaged");
+    Ok(())
+}

@@ -1,0 +1,140 @@
+//! A small file system in memory that can be filled completely.
+
+use std::fs::{self, File};
+use std::io::{ErrorKind, Write as _};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context as _, Result, bail, ensure};
+
+use crate::system_commands::run;
+
+/// Block size for the last free pages.
+const PAGE_BYTES: usize = 4096;
+const CHUNK_BYTES: usize = 1 << 20;
+const BALLAST: &str = "ballast";
+/// Directory for the empty files.
+const FILES: &str = "files";
+/// Number of inodes. A node needs less than a hundred.
+const INODES: u64 = 1_000;
+/// File that must not fit into a full file system.
+const CANARY: &str = "canary";
+
+/// A mounted file system of a fixed size. It is unmounted when dropped.
+#[derive(Debug)]
+pub(crate) struct Room {
+    mount: PathBuf,
+}
+
+impl Room {
+    /// Mounts a file system of `size_mib` MiB on `mount`.
+    pub(crate) fn create(mount: PathBuf, size_mib: u64) -> Result<Self> {
+        fs::create_dir_all(&mount)?;
+        run(Command::new("mount")
+            .args(["-t", "tmpfs", "-o"])
+            .arg(format!("size={size_mib}m,nr_inodes={INODES}"))
+            .arg("tmpfs")
+            .arg(&mount))?;
+        Ok(Self { mount })
+    }
+
+    /// Fills the file system until less than this share is free, and checks it.
+    pub(crate) fn fill_below(&self, percent: u64) -> Result<()> {
+        let mut ballast = self.ballast()?;
+        loop {
+            let (available, total) = self.space(["avail", "size"])?;
+            if available * 100 < total * percent {
+                return Ok(());
+            }
+            // In steps of half a percent, so that the rest is left for the node.
+            ballast.write_all(&vec![b'b'; total as usize / 200])?;
+        }
+    }
+
+    /// Creates empty files until less than this share of the inodes is free, and checks it.
+    pub(crate) fn take_inodes_below(&self, percent: u64) -> Result<()> {
+        let files = self.mount.join(FILES);
+        fs::create_dir(&files)?;
+        for number in 0..INODES {
+            let (available, total) = self.space(["iavail", "itotal"])?;
+            if available * 100 < total * percent {
+                return Ok(());
+            }
+            // In steps of one percent.
+            for part in 0..INODES / 100 {
+                File::create(files.join(format!("{number}-{part}")))?;
+            }
+        }
+        bail!("{} does not run out of inodes", self.mount.display())
+    }
+
+    /// Fills the file system to the last page. A canary that does not fit proves it.
+    pub(crate) fn fill(&self) -> Result<()> {
+        let mut ballast = self.ballast()?;
+        for bytes in [CHUNK_BYTES, PAGE_BYTES] {
+            let chunk = vec![b'b'; bytes];
+            while !is_full(ballast.write_all(&chunk))? {}
+        }
+        let canary = self.mount.join(CANARY);
+        let full = is_full(fs::write(&canary, vec![b'c'; 2 * PAGE_BYTES]))?;
+        fs::remove_file(canary)?;
+        ensure!(full, "{} is not full", self.mount.display());
+        Ok(())
+    }
+
+    pub(crate) fn available(&self) -> Result<u64> {
+        let space = self.space(["avail", "size"])?;
+        Ok(space.0)
+    }
+
+    /// Removes the files that fill the file system.
+    pub(crate) fn free(&self) -> Result<()> {
+        let files = self.mount.join(FILES);
+        if files.exists() {
+            fs::remove_dir_all(files).context("cannot remove the empty files")
+        } else {
+            fs::remove_file(self.mount.join(BALLAST)).context("cannot remove the ballast")
+        }
+    }
+
+    fn ballast(&self) -> Result<File> {
+        let path = self.mount.join(BALLAST);
+        let file = File::options().create(true).append(true).open(path);
+        file.context("cannot write the ballast")
+    }
+
+    /// Free and total amount, from two columns of `df`.
+    fn space(&self, [available, total]: [&str; 2]) -> Result<(u64, u64)> {
+        let output = Command::new("df")
+            .arg(format!("--output={available},{total}"))
+            .arg("--block-size=1")
+            .arg(&self.mount)
+            .output()?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        let mut numbers = text.split_whitespace().filter_map(|word| word.parse().ok());
+        match (numbers.next(), numbers.next()) {
+            (Some(available), Some(total)) => Ok((available, total)),
+            _ => bail!("unexpected output of df: {text}"),
+        }
+    }
+}
+
+impl Drop for Room {
+    fn drop(&mut self) {
+        let _ = run(Command::new("umount").arg("--lazy").arg(&self.mount));
+    }
+}
+
+/// Whether a write failed for lack of space. Any other failure is an error in the test.
+fn is_full(written: std::io::Result<()>) -> Result<bool> {
+    match written {
+        Ok(()) => Ok(false),
+        Err(error) if error.kind() == ErrorKind::StorageFull => Ok(true),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// The file that a node leaves after a failed write or sync.
+pub(crate) fn failure_mark(data_dir: &Path) -> PathBuf {
+    data_dir.join("store/SYNC_FAILED")
+}

@@ -1,0 +1,86 @@
+//! What the caller tells others without a guarantee: that he is there, and that he writes.
+
+use std::collections::VecDeque;
+
+use roost_api::v1::{Presence, Signal, signal};
+
+/// Signals that wait to be sent. Beyond it, the oldest is dropped.
+const WAITING_MAX: usize = 16;
+
+#[derive(Debug, Default)]
+pub(crate) struct Signals {
+    waiting: VecDeque<Signal>,
+    presence: Presence,
+    /// What the server knows in this session.
+    told: Presence,
+}
+
+impl Signals {
+    pub(crate) fn push(&mut self, signal: Signal) {
+        match signal.signal {
+            Some(signal::Signal::Presence(presence)) if signal.to.is_empty() => {
+                self.presence = presence;
+            }
+            _ => {
+                if self.waiting.len() == WAITING_MAX {
+                    self.waiting.pop_front();
+                }
+                self.waiting.push_back(signal);
+            }
+        }
+    }
+
+    /// The next session is told of the presence again. Other signals are too old by then.
+    pub(crate) fn disconnected(&mut self) {
+        self.waiting.clear();
+        self.told = Presence::default();
+    }
+
+    pub(crate) fn has_next(&self) -> bool {
+        self.presence != self.told || !self.waiting.is_empty()
+    }
+
+    pub(crate) fn next(&mut self) -> Option<Signal> {
+        if self.presence == self.told {
+            return self.waiting.pop_front();
+        }
+        self.told = self.presence.clone();
+        Some(Signal {
+            signal: Some(signal::Signal::Presence(self.told.clone())),
+            ..Signal::default()
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of(signal: signal::Signal) -> Signal {
+        Signal {
+            signal: Some(signal),
+            ..Signal::default()
+        }
+    }
+
+    #[test]
+    fn each_session_is_told_of_the_presence_once() {
+        let mut signals = Signals::default();
+        let online = of(signal::Signal::Presence(Presence {
+            online: true,
+            ..Presence::default()
+        }));
+        let typing = of(signal::Signal::Typing(true));
+        signals.push(typing.clone());
+        signals.push(online.clone());
+        assert_eq!(signals.next(), Some(online.clone()));
+        signals.disconnected();
+        assert!(signals.has_next());
+        assert_eq!(signals.next(), Some(online));
+        assert_eq!(signals.next(), None);
+        assert!(!signals.has_next());
+
+        signals.push(typing.clone());
+        assert_eq!(signals.next(), Some(typing));
+    }
+}

@@ -1,0 +1,431 @@
+//! The admission table: who pays for each request, what it costs, and whether its response can
+//! reveal that an account exists.
+//!
+//! An edge translates each RPC, HTTP route and XMPP stanza into session [frames](frame),
+//! [queries](query) and [commands](command), and has no other way to a shard. These three matches
+//! are exhaustive, so a new request either pays by an existing entry or does not compile.
+//! `limiter` enforces the table, and `docs/SECURITY.md` explains it.
+
+#![deny(clippy::wildcard_enum_match_arm)]
+
+use roost_proto::peer::shard_request::Request as Query;
+use roost_proto::storage::change_group::Action;
+use roost_proto::storage::change_media::Step;
+use roost_proto::storage::command::Command;
+use roost_proto::storage::outbox_item::Content;
+use roost_proto::storage::{ChangeGroup, OutboxItem};
+use roost_proto::v1::client_frame::Frame;
+
+use crate::limits::Quota;
+use crate::types::{ShardId, UserId};
+
+/// A rate limit that each user or client network has. The numbers are used between nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Budget {
+    /// Messages, read marks and signals.
+    Messages = 1,
+    /// The entries and signals that a user causes for group members and contacts.
+    FanOut = 2,
+    /// Reads, and the later steps of an upload.
+    Requests = 3,
+    /// Writes to the user's own account and groups.
+    Changes = 4,
+    /// Reads of other users' profiles and published items.
+    Profiles = 5,
+    /// Requests for a PIN, including the rejected ones.
+    PinRequests = 6,
+    /// Attempts to enter a PIN.
+    PinAttempts = 7,
+    /// Attempts to enter the code that links a device.
+    LinkAttempts = 8,
+    /// Logins with wrong credentials.
+    FailedLogins = 9,
+    /// SMS whose PINs were not verified.
+    UnverifiedSms = 10,
+    /// All SMS.
+    Sms = 11,
+}
+
+/// The place where a budget is counted, and its size.
+#[derive(Clone, Copy, Debug)]
+pub enum Size {
+    /// Each node counts separately. For budgets that only protect the CPU and the log.
+    PerNode(Quota),
+    /// The leader of the user's shard counts for all nodes.
+    PerCluster(Quota),
+    /// Derived from the settings, by `limiter/message_rates.rs` and `limiter/sms.rs`.
+    Configured,
+}
+
+impl Budget {
+    /// Returns the size of the budget.
+    #[must_use]
+    pub const fn size(self) -> Size {
+        match self {
+            Self::Requests => Size::PerNode(Quota::per_hour(180_000, 5_000)),
+            // Enough to copy 1,000 blocked users and 2,000 contacts to a new number.
+            Self::Changes => Size::PerCluster(Quota::per_hour(3_600, 3_100)),
+            // Enough for a full contact list.
+            Self::Profiles => Size::PerCluster(Quota::per_hour(3_600, 2_100)),
+            Self::PinRequests | Self::PinAttempts | Self::LinkAttempts => {
+                Size::PerNode(Quota::per_hour(600, 100))
+            }
+            Self::FailedLogins => Size::PerNode(Quota::per_hour(3_600, 300)),
+            Self::Messages | Self::FanOut | Self::UnverifiedSms | Self::Sms => Size::Configured,
+        }
+    }
+
+    /// Returns the metric label of the budget.
+    #[must_use]
+    pub const fn label(self) -> &'static str {
+        match self {
+            Self::Messages => "messages",
+            Self::FanOut => "fan_out",
+            Self::Requests => "requests",
+            Self::Changes => "changes",
+            Self::Profiles => "profiles",
+            Self::PinRequests => "pin_requests",
+            Self::PinAttempts => "pins",
+            Self::LinkAttempts => "links",
+            Self::FailedLogins => "failed_logins",
+            Self::UnverifiedSms | Self::Sms => "sign_ups",
+        }
+    }
+}
+
+/// The users about whom each user may learn whether they have an account: one address book at once.
+/// This budget takes most of a day to refill, so it is in the replicated state.
+pub const LOOKUPS: Quota = Quota::per_hour(100, 2_100);
+
+/// The price of a request, for the user or the network that makes it.
+#[derive(Clone, Copy, Debug)]
+pub struct Cost<'a> {
+    /// The budget that is charged one unit.
+    pub budget: Option<Budget>,
+    /// Further work, which is charged if it is done.
+    pub effect: Effect,
+    /// The accounts whose existence the response can reveal.
+    pub reveals: Reveals<'a>,
+    /// The responses of one call can exceed a megabyte, so a user has few such calls at a time.
+    pub is_large: bool,
+}
+
+/// Work of a command whose amount only the shard knows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Effect {
+    /// None.
+    None,
+    /// Entries for the members of a group. Rejected while [`Budget::FanOut`] is in debt.
+    FanOut,
+    /// An SMS.
+    Sms,
+}
+
+/// The accounts whose existence a response can reveal. Each costs one of [`LOOKUPS`], once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reveals<'a> {
+    /// The response is the same whether or not another user has an account.
+    Nothing,
+    /// Charged if this user has no account, so that ordinary use is free. While the budget is
+    /// spent, the request is rejected in both cases unless the caller knows the user.
+    Account(&'a str),
+    /// Charged in advance for all of these users.
+    Accounts(&'a [String]),
+}
+
+impl<'a> Cost<'a> {
+    /// No client can cause the request, or a frame has paid for it.
+    const FREE: Self = Self {
+        budget: None,
+        effect: Effect::None,
+        reveals: Reveals::Nothing,
+        is_large: false,
+    };
+
+    const fn of(budget: Budget) -> Self {
+        Self {
+            budget: Some(budget),
+            ..Self::FREE
+        }
+    }
+
+    const fn causing(self, effect: Effect) -> Self {
+        Self { effect, ..self }
+    }
+
+    const fn revealing(self, reveals: Reveals<'a>) -> Self {
+        Self { reveals, ..self }
+    }
+
+    const fn large(self) -> Self {
+        Self {
+            is_large: true,
+            ..self
+        }
+    }
+}
+
+/// The price of a frame: one message of [`Budget::Messages`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MessageCost {
+    /// Size of the body.
+    pub bytes: usize,
+    /// The message is for a group.
+    pub fans_out: bool,
+}
+
+/// Returns the price of a session's frame, or `None` if it is free.
+#[must_use]
+pub fn frame(frame: &Frame) -> Option<MessageCost> {
+    match frame {
+        Frame::Send(send) => Some(MessageCost {
+            bytes: send.body.len(),
+            fans_out: UserId::is_group(&send.to),
+        }),
+        Frame::Read(_) | Frame::Signal(_) => Some(MessageCost::default()),
+        // They free resources, and a session merges them into one command at a time.
+        Frame::Ack(_) | Frame::ReceiptAck(_) => None,
+        // A wrong Hello costs `FailedLogins`, and a right one takes a session slot.
+        Frame::Hello(_) | Frame::Ping(_) => None,
+    }
+}
+
+/// Returns the price of a query to a shard's leader.
+#[must_use]
+pub fn query<'a>(query: &'a Query) -> Cost<'a> {
+    let of_other_user = |user: &'a str, by: &str| {
+        if user == by || UserId::is_group(user) {
+            Cost::of(Budget::Requests).large()
+        } else {
+            let cost = Cost::of(Budget::Profiles).large();
+            cost.revealing(Reveals::Account(user))
+        }
+    };
+    match query {
+        Query::ReadProfile(read) => of_other_user(&read.user, &read.by),
+        Query::ReadPublished(read) => of_other_user(&read.user, &read.by),
+        Query::FindUsers(find) => {
+            Cost::of(Budget::Requests).revealing(Reveals::Accounts(&find.users))
+        }
+        Query::ReadContacts(_) => Cost::of(Budget::Changes).large(),
+        Query::ReadAccount(_)
+        | Query::ReadGroup(_)
+        | Query::ReadGroups(_)
+        | Query::ReadGroupTicks(_)
+        | Query::ReadMedia(_) => Cost::of(Budget::Requests),
+        // Paid by a frame, or by `FailedLogins` afterwards.
+        Query::Signal(_) | Query::Authenticate(_) => Cost::FREE,
+        // Priced by its command.
+        Query::Propose(_) => Cost::FREE,
+        Query::Spend(_)
+        | Query::ReadLookups(_)
+        | Query::ListUsers(_)
+        | Query::ReadCluster(_)
+        | Query::ExportUser(_)
+        | Query::FindMedia(_)
+        | Query::ReadMajority(_)
+        | Query::Cut(_)
+        | Query::ReadLogPosition(_) => Cost::FREE,
+    }
+}
+
+/// The properties of a command.
+#[derive(Clone, Copy, Debug)]
+pub struct Policy<'a> {
+    /// The price for the client that causes the command.
+    pub cost: Cost<'a>,
+    /// The user in whose fair share of the leader's queue the command counts. `None` for commands
+    /// of the cluster, and for those that anyone can cause in a user's name.
+    pub payer: Option<&'a str>,
+    /// The user whose rows the command changes. `None` if its module checks each user itself.
+    pub subject: Option<&'a str>,
+    /// Number of queues or messages that the command changes. Limits the size of a batch.
+    pub items: usize,
+    /// The command adds messages to queues, so it is rejected while the disk is low.
+    pub adds_messages: bool,
+    /// The outcome depends on shard time, so the leader must know the time first.
+    pub needs_time: bool,
+    /// The feature level that a replica needs to apply the command.
+    pub level: u32,
+}
+
+impl<'a> Policy<'a> {
+    /// A command of the cluster itself that exists since the first feature level.
+    const INTERNAL: Self = Self {
+        cost: Cost::FREE,
+        payer: None,
+        subject: None,
+        items: 1,
+        adds_messages: false,
+        needs_time: false,
+        level: 1,
+    };
+
+    /// A command about `user` that does not count in that user's share.
+    const fn about(user: &'a str) -> Self {
+        Self {
+            subject: Some(user),
+            ..Self::INTERNAL
+        }
+    }
+
+    /// A command of `user` about their own rows.
+    const fn own(user: &'a str) -> Self {
+        Self {
+            payer: Some(user),
+            ..Self::about(user)
+        }
+    }
+
+    /// A change of `user`'s account by one of its devices, or by an administrator if that is 0.
+    const fn change(user: &'a str, by_device: u32) -> Self {
+        match by_device {
+            0 => Self::about(user),
+            _ => Self::own(user),
+        }
+        .costing(Cost::of(Budget::Changes))
+    }
+
+    const fn costing(self, cost: Cost<'a>) -> Self {
+        Self { cost, ..self }
+    }
+
+    const fn timed(self) -> Self {
+        Self {
+            needs_time: true,
+            ..self
+        }
+    }
+}
+
+/// Returns the properties of a command.
+#[must_use]
+#[inline]
+pub fn command(command: &Command) -> Policy<'_> {
+    match command {
+        Command::Send(send) => Policy {
+            cost: if UserId::is_group(&send.to) {
+                Cost::FREE.causing(Effect::FanOut)
+            } else {
+                Cost::FREE.revealing(Reveals::Account(&send.to))
+            },
+            payer: Some(&send.from),
+            items: send.items.len(),
+            adds_messages: true,
+            ..Policy::about(&send.to)
+        },
+        Command::Ack(ack) => Policy::own(&ack.user),
+        Command::Read(read) => Policy::own(&read.user),
+        Command::ReceiptAck(ack) => Policy::own(&ack.user),
+        Command::SeeDevice(see) => Policy::own(&see.user).timed(),
+        Command::LookUp(lookup) => Policy::own(&lookup.user).timed(),
+
+        Command::RequestPin(request) => Policy::about(&request.user)
+            .costing(Cost::of(Budget::PinRequests).causing(Effect::Sms))
+            .timed(),
+        Command::Register(register) => Policy::about(&register.user)
+            .costing(Cost::of(Budget::PinAttempts))
+            .timed(),
+        Command::AddDevice(add) if !add.link_hash.is_empty() => Policy::about(&add.user)
+            .costing(Cost::of(Budget::LinkAttempts))
+            .timed(),
+        Command::AddAppUser(add) => Policy::own(&add.user)
+            .costing(Cost::of(Budget::Changes))
+            .timed(),
+
+        Command::AddDevice(add) => Policy::change(&add.user, add.by_device).timed(),
+        Command::RemoveDevice(remove) => Policy::change(&remove.user, remove.by_device).timed(),
+        Command::RemoveAccount(remove) => Policy::change(&remove.user, remove.by_device),
+        Command::RenameDevice(rename) => Policy::change(&rename.user, rename.by_device),
+        Command::CreateLink(link) => Policy::change(&link.user, link.by_device).timed(),
+        Command::SetBlocked(set) => Policy::change(&set.user, set.by_device),
+        Command::SetLock(set) => Policy::change(&set.user, set.by_device).timed(),
+        Command::SetPush(set) => Policy::change(&set.user, set.by_device),
+        Command::SetContact(set) => Policy::change(&set.user, set.by_device),
+        // Nothing comes back from a peer who has no account, or does not reply.
+        Command::Subscribe(step) => Policy::change(&step.user, step.by_device),
+        Command::SetProfile(set) => Policy::change(&set.user, set.by_device),
+        Command::Publish(publish) => Policy::change(&publish.user, publish.by_device),
+        Command::Retract(retract) => Policy::change(&retract.user, retract.by_device),
+        Command::ChangeMedia(change) => {
+            let budget = match change.step {
+                Some(Step::Begin(_)) => Budget::Changes,
+                Some(Step::Whole(_) | Step::Forget(_) | Step::Share(_))
+                | Some(Step::Release(_) | Step::Move(_))
+                | None => Budget::Requests,
+            };
+            let policy = Policy::change(&change.user, change.by_device);
+            policy.costing(Cost::of(budget)).timed()
+        }
+        Command::ChangeGroup(change) => Policy {
+            cost: group_change(change),
+            payer: Some(&change.by),
+            ..Policy::about(&change.group).timed()
+        },
+
+        Command::Inbound(inbound) => {
+            let items = inbound.items.iter().filter_map(|row| row.item.as_ref());
+            Policy {
+                items: items.map(queues_of).sum(),
+                adds_messages: ShardId(inbound.source).is_for_copies(),
+                ..Policy::INTERNAL
+            }
+        }
+        Command::Trim(trim) => Policy::about(&trim.user),
+        Command::Suspend(suspend) => Policy::about(&suspend.user),
+        Command::ChangeService(change) => Policy::about(&change.user).timed(),
+        Command::TakeText(_)
+        | Command::RunJob(_)
+        | Command::FinishJob(_)
+        | Command::WakeDevices(_)
+        | Command::RaiseLevel(_) => Policy::INTERNAL.timed(),
+        Command::Expire(_)
+        | Command::OutboxTrim(_)
+        | Command::SweepIds(_)
+        | Command::Compare(_)
+        | Command::Found(_)
+        | Command::UpdateNode(_)
+        | Command::JoinNode(_)
+        | Command::SetStanding(_)
+        | Command::RetireNode(_)
+        | Command::StartMove(_)
+        | Command::CancelMove(_)
+        | Command::FinishMove(_)
+        | Command::PreferLeader(_)
+        | Command::RecoverShard(_)
+        | Command::PauseMoves(_)
+        | Command::NoteBackup(_)
+        | Command::ChangeAdminToken(_) => Policy::INTERNAL,
+    }
+}
+
+fn group_change(change: &ChangeGroup) -> Cost<'_> {
+    let cost = Cost::of(Budget::Changes);
+    match &change.action {
+        // The member list shows who has joined.
+        Some(Action::Create(edit) | Action::Edit(edit) | Action::Manage(edit)) => cost
+            .causing(Effect::FanOut)
+            .revealing(Reveals::Accounts(&edit.add)),
+        Some(Action::Join(_)) => cost.causing(Effect::FanOut),
+        Some(Action::Invite(_)) | None => cost,
+    }
+}
+
+/// Returns the number of queues that an outbox item changes.
+#[must_use]
+pub fn queues_of(item: &OutboxItem) -> usize {
+    match &item.content {
+        Some(Content::GroupMessage(message)) => message.to.len().max(1),
+        Some(
+            Content::Receipt(_)
+            | Content::Copy(_)
+            | Content::Subscription(_)
+            | Content::GroupReceipt(_)
+            | Content::GroupAnswer(_)
+            | Content::Undelivered(_)
+            | Content::ContactCheck(_)
+            | Content::Recovered(_),
+        )
+        | None => 1,
+    }
+}

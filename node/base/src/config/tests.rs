@@ -1,0 +1,371 @@
+use std::path::PathBuf;
+
+use super::*;
+
+/// A file with this text, and the directory that keeps it.
+fn file(text: &str) -> (tempfile::TempDir, PathBuf) {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let path = dir.path().join("node.toml");
+    fs::write(&path, text).expect("written");
+    (dir, path)
+}
+
+fn load(text: &str, environment: &[(&str, &str)], flags: &[&str]) -> Result<Config, Error> {
+    let (_dir, path) = file(text);
+    Config::load(
+        Some(&path),
+        environment
+            .iter()
+            .map(|&(name, value)| (name.to_owned(), value.to_owned())),
+        flags.iter().map(|&flag| flag.to_owned()),
+    )
+}
+
+fn refused(text: &str, environment: &[(&str, &str)], flags: &[&str]) -> String {
+    load(text, environment, flags)
+        .expect_err("must be refused")
+        .to_string()
+}
+
+#[test]
+fn defaults_are_a_config() {
+    let config = Config::load(None, [], []).expect("defaults");
+    assert_eq!(config, Config::default());
+    assert_eq!(config.listen.client.to_string(), "127.0.0.1:7400");
+    assert_eq!(config.founding_nodes(), ["127.0.0.1:7500"]);
+}
+
+#[test]
+fn later_sources_win() {
+    let text = "name = \"file\"\n[queue]\nentries_max = 60\nttl_max_ms = 400\nbody_bytes_max = 500";
+    let environment = [
+        ("ROOST_QUEUE__ENTRIES_MAX", "70"),
+        ("ROOST_QUEUE__TTL_MAX_MS", "401"),
+        ("ROOST__NAME", "variable"),
+    ];
+    let config = load(text, &environment, &["queue.entries_max=80"]).expect("valid");
+    assert_eq!(config.queue.entries_max, 80, "flag");
+    assert_eq!(config.queue.ttl_max_ms, 401, "environment");
+    assert_eq!(config.queue.body_bytes_max, 500, "file");
+    assert_eq!(config.queue.sender_ids_max, 1_000_000, "default");
+    assert_eq!(config.name, "variable");
+}
+
+#[test]
+fn types_come_from_the_setting() {
+    let nodes = "127.0.0.1:7500, b:7500,c:7500";
+    let environment = [
+        ("ROOST_CLUSTER__TOKENS", "12345, new"),
+        ("ROOST_CLUSTER__INITIAL_NODES", nodes),
+        ("ROOST__EXIT_WITH_STDIN", "true"),
+        ("ROOST_LOG__FORMAT", "json"),
+    ];
+    let config = load("", &environment, &[]).expect("valid");
+    let tokens: Vec<&str> = config.cluster.tokens.iter().map(Token::reveal).collect();
+    assert_eq!(tokens, ["12345", "new"]);
+    assert_eq!(
+        config.cluster.initial_nodes,
+        ["127.0.0.1:7500", "b:7500", "c:7500"]
+    );
+    assert!(config.exit_with_stdin);
+    assert_eq!(config.log.format, LogFormat::Json);
+}
+
+#[test]
+fn other_variables_are_no_settings() {
+    let environment = [
+        ("ROOST_SERVER", "http://a"),
+        ("ROOST_BIN", "/bin/roost"),
+        ("ROOST_PORT_7400_TCP", "tcp://10.0.0.1:7400"),
+        ("RAFT__ELECTION_MS", "9"),
+    ];
+    assert_eq!(
+        load("", &environment, &[]).expect("valid"),
+        Config::default()
+    );
+}
+
+/// Regression: `ROOST_DATA_DIR` was silently ignored, and the node kept its data in its working directory.
+#[test]
+fn a_variable_with_other_underscores_than_its_setting_is_refused() {
+    for right in variables(&defaults()) {
+        let wrong = format!("ROOST_{}", right["ROOST_".len()..].replace("__", "_"));
+        let wrong = wrong.replace("ROOST__", "ROOST_");
+        let error = refused("", &[(&wrong, "1")], &[]);
+        assert_eq!(
+            error,
+            format!("{wrong} sets nothing: the variable for this setting is {right}")
+        );
+    }
+    let error = refused("", &[("ROOST__RAFT__ELECTION_MS", "100")], &[]);
+    assert!(error.ends_with("is ROOST_RAFT__ELECTION_MS"), "{error}");
+}
+
+#[test]
+fn a_list_is_written_as_in_the_file_or_with_commas() {
+    let read = |text: &str| {
+        let token = ("ROOST_CLUSTER__TOKENS", "a");
+        let config = load("", &[("ROOST_CLUSTER__INITIAL_NODES", text), token], &[]);
+        config.map(|config| config.cluster.initial_nodes)
+    };
+    let nodes = ["127.0.0.1:7500", "[::1]:7500", "c:7500"];
+    for text in [
+        "127.0.0.1:7500, [::1]:7500,c:7500",
+        r#"["127.0.0.1:7500", "[::1]:7500", "c:7500"]"#,
+        " ['127.0.0.1:7500','[::1]:7500','c:7500'] ",
+    ] {
+        assert_eq!(read(text).expect(text), nodes);
+    }
+    assert!(read("[]").expect("a list").is_empty());
+    for text in ["[127.0.0.1:7500]", "[7500]", r#"["127.0.0.1:7500"], []"#] {
+        let error = read(text).expect_err(text).to_string();
+        assert!(
+            error.contains(r#"a list like a,b or ["a", "b"]"#),
+            "{error}"
+        );
+    }
+}
+
+#[test]
+fn unknown_keys_are_named() {
+    for (text, key) in [
+        ("[raft]\nheart_beat = 1", "heart_beat"),
+        ("[rafts]\nelection_ms = 1", "rafts"),
+        ("colour = 1", "colour"),
+    ] {
+        let error = refused(text, &[], &[]);
+        assert!(
+            error.contains(key) && error.contains("node.toml"),
+            "{error}"
+        );
+        assert!(!error.contains('\n'), "one line: {error}");
+    }
+    let error = refused("", &[("ROOST_RAFT__HEART_BEAT", "1")], &[]);
+    assert!(
+        error.contains("ROOST_RAFT__HEART_BEAT") && error.contains("raft.heart_beat"),
+        "{error}"
+    );
+    let error = refused("", &[], &["raft.x.y=1"]);
+    assert!(error.contains("raft.x.y"), "{error}");
+    assert!(matches!(load("", &[], &["raft"]), Err(Error::NotAPair)));
+}
+
+#[test]
+fn wrong_types_are_named() {
+    let error = refused("[raft]\nelection_ms = \"50\"", &[], &[]);
+    assert!(
+        error.contains("election_ms = \"50\"") && error.contains("line 2"),
+        "{error}"
+    );
+    let error = refused("", &[("ROOST_RAFT__ELECTION_MS", "fast")], &[]);
+    assert!(
+        error.contains("raft.election_ms is a whole number"),
+        "{error}"
+    );
+    let error = refused("", &[("ROOST__INSECURE", "yes")], &[]);
+    assert!(error.contains("true or false"), "{error}");
+    let error = refused("", &[("ROOST__RAFT", "1")], &[]);
+    assert!(error.contains("section"), "{error}");
+    let error = refused("", &[], &["listen.client=here"]);
+    assert!(error.contains("socket address"), "{error}");
+}
+
+#[test]
+fn bounds_are_checked() {
+    for (text, says) in [
+        (
+            "[cluster]\nshards = 33",
+            "cluster.shards must be a power of two",
+        ),
+        (
+            "[cluster]\nshards = 131072",
+            "cluster.shards = 131072 is out of range",
+        ),
+        (
+            "[cluster]\nreplication_factor = 9",
+            "cluster.replication_factor = 9 is out of range",
+        ),
+        (
+            "[cluster]\ninitial_nodes = [\"a\"]",
+            "must be a list of host:port",
+        ),
+        (
+            "[queue]\nbody_bytes_max = 2097152",
+            "queue.body_bytes_max = 2097152 is out of range",
+        ),
+        ("name = \"\"", "name must be"),
+        ("data_dir = \"\"", "data_dir is empty"),
+    ] {
+        let error = refused(text, &[], &[]);
+        assert!(error.contains(says), "{text}: {error}");
+    }
+}
+
+#[test]
+fn beyond_loopback_only_when_said() {
+    let open = "[listen]\nclient = \"0.0.0.0:7400\"";
+    assert!(refused(open, &[], &[]).contains("insecure = true"));
+    let config = load(open, &[("ROOST__INSECURE", "true")], &[]).expect("valid");
+    assert_eq!(
+        config.advertised_client(),
+        "",
+        "no client can connect to it"
+    );
+    let error = refused("[listen]\npeer = \"0.0.0.0:7500\"", &[], &[]);
+    assert!(error.contains("advertise.peer must be set"), "{error}");
+    let config = load(
+        open,
+        &[],
+        &["insecure=true", "advertise.client=roost.example:7400"],
+    )
+    .expect("valid");
+    assert_eq!(config.advertised_client(), "roost.example:7400");
+    assert_eq!(config.advertised_peer(), "127.0.0.1:7500");
+    assert_eq!(config.unencrypted_clients(), Some(config.listen.client));
+    let tls = "[tls]\ncertificate = \"tls.crt\"\nkey = \"tls.key\"\n";
+    let config = load(&format!("{tls}{open}"), &[], &[]).expect("encrypted");
+    assert_eq!(config.unencrypted_clients(), None);
+    assert!(refused("[tls]\nkey = \"a\"", &[], &[]).contains("together"));
+    load("[listen]\nhttp = \"0.0.0.0:7600\"", &[], &[]).expect("it has no secrets");
+    let error = refused("[listen]\nadmin = \"0.0.0.0:7650\"", &[], &[]);
+    assert!(error.contains("listen.admin must be a loopback"), "{error}");
+}
+
+/// A host that reaches the peer port can test guesses of a token.
+#[test]
+fn peers_beyond_loopback_share_a_strong_secret() {
+    let open = "[listen]\npeer = \"10.0.0.1:7500\"";
+    let error = refused(open, &[], &[]);
+    assert!(error.contains("cluster.tokens is empty"), "{error}");
+    let strong = Token::draw();
+    let strong = strong.reveal();
+    load(open, &[], &[&format!("cluster.tokens={strong}")]).expect("valid");
+    let error = refused(open, &[], &[&format!("cluster.tokens={strong},secret")]);
+    assert!(error.contains("weak"), "{error}");
+
+    let nodes = "cluster.initial_nodes=127.0.0.1:7500,127.0.0.1:7501,127.0.0.1:7502";
+    let error = refused("", &[], &[nodes]);
+    assert!(error.contains("cluster.tokens is empty"), "{error}");
+    load("", &[], &[nodes, "cluster.tokens=secret"]).expect("valid on loopback");
+    assert!(refused("[cluster]\ntokens = [\"\"]", &[], &[]).contains("empty token"));
+}
+
+#[test]
+fn a_provider_of_text_messages_is_described_completely() {
+    let webhook = ["sms.provider=webhook", "sms.secret_file=sms.secret"];
+    let with = |more: &[&str]| load("", &[], &[&webhook, more].concat());
+    let config = with(&["sms.url=http://127.0.0.1:8080/", "sms.countries=49,43"]).expect("valid");
+    assert!(config.sms.allows("+4915100000001") && !config.sms.allows("+33612345678"));
+    assert!(!Sms::default().allows("+4915100000001"), "sign-up is off");
+    let https = "sms.url=https://sms.example/send";
+    for (more, says) in [
+        (vec!["sms.url="], "sms.url must be a URL"),
+        (vec!["sms.url=http://sms.example/"], "without encryption"),
+        (vec![https, "sms.secret_file="], "sms.secret_file is empty"),
+        (vec![https, "sms.countries=+49"], "without +"),
+        (vec!["sms.provider=twilio"], "sms.account must be"),
+        (vec!["sms.provider=pigeon"], "twilio"),
+    ] {
+        let error = with(&more).expect_err(says).to_string();
+        assert!(error.contains(says), "{more:?}: {error}");
+    }
+    with(&["sms.provider=twilio", "sms.account=AC1", "sms.sender=Roost"]).expect("valid");
+}
+
+#[test]
+fn a_dump_is_the_config() {
+    let text = "[cluster]\ntokens = [\"secret-word\"]\nshards = 4\n[log]\nformat = \"json\"";
+    let config = load(text, &[], &[]).expect("valid");
+    assert_eq!(load(&config.dump(), &[], &[]).expect("a config"), config);
+    assert!(
+        !format!("{config:?}").contains("secret-word"),
+        "no secret in debug output"
+    );
+}
+
+#[test]
+fn a_missing_file_is_named() {
+    let error = Config::load(Some(Path::new("/nowhere/node.toml")), [], []);
+    let error = error.expect_err("no file").to_string();
+    assert!(error.contains("/nowhere/node.toml"), "{error}");
+}
+
+#[test]
+fn memory_is_divided_completely() {
+    let mib = 1 << 20;
+    for (memory, log, written, cached) in
+        [(12, 2, 7, 3), (48, 8, 28, 12), (6_144, 1_024, 128, 4_992)]
+    {
+        let storage = Storage {
+            memory_bytes: memory * mib,
+            ..Storage::default()
+        };
+        assert_eq!(storage.log_cache_bytes(), log * mib);
+        assert_eq!(storage.write_buffer_bytes(), written * mib);
+        assert_eq!(storage.block_cache_bytes(), cached * mib);
+    }
+}
+
+/// Regression: with `0.0.0.0`, neither probes nor peers reached a pod in an IPv6-only cluster.
+#[test]
+fn the_kubernetes_manifests_listen_on_both_ip_families() {
+    let manifest =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/kubernetes/base/roost.toml");
+    let text = read(&manifest).expect("a readable file");
+    let listen = parse_file(&manifest, &text).expect("a valid config")["listen"].clone();
+    for (port, address) in listen.as_table().expect("a section") {
+        let address = address.as_str().expect("text");
+        assert!(address.starts_with("[::]:"), "listen.{port} is {address}");
+    }
+}
+
+#[test]
+fn proxy_settings_that_are_unsafe_or_ineffective_are_refused() {
+    let (trusted, client) = (
+        "proxy.trusted=10.0.0.0/24,::1",
+        "proxy.client=x-forwarded-for",
+    );
+    let config = load("", &[], &[trusted, client]).expect("valid");
+    assert_eq!(config.advertised_client(), "", "clients stay at the proxy");
+    for (flags, expected) in [
+        (&[trusted][..], "together"),
+        (&[client], "together"),
+        (&[client, "proxy.trusted=proxy.example"], "CIDR"),
+        (&[client, "proxy.trusted=0.0.0.0/0"], "every address"),
+        (&[trusted, "proxy.xmpp=x-forwarded-for"], "no HTTP headers"),
+        (&[trusted, "proxy.web=proxy-protocol"], "web.url"),
+        (
+            &[
+                trusted,
+                "proxy.xmpps=proxy-protocol",
+                "listen.xmpps=[::]:5223",
+            ],
+            "without encryption",
+        ),
+    ] {
+        let error = refused("", &[], flags);
+        assert!(error.contains(expected), "{flags:?}: {error}");
+    }
+}
+
+#[test]
+fn the_public_url_is_normalized_or_refused() {
+    let with = |url: &str| load("", &[("ROOST_WEB__URL", url)], &[]);
+    let config = with("https://Example.com:443/team/chat/").expect("valid");
+    assert_eq!(config.web_url(), "https://example.com/team/chat");
+    assert_eq!(config.web.base_path(), "/team/chat");
+    assert_eq!(with("http://[::1]:80").expect("valid").web.base_path(), "");
+    for url in [
+        "chat.example.com",
+        "wss://example.com",
+        "https://ann@example.com",
+        "https://example.com/?chat",
+        "https://example.com/#chat",
+        "https://example.com/ann's",
+        "https://example.com//chat",
+        "https://example.com/api/chat",
+    ] {
+        let error = with(url).expect_err(url).to_string();
+        assert!(error.contains("web.url"), "{error}");
+    }
+}

@@ -1,0 +1,357 @@
+//! Checks of a config beyond the types and ranges of single settings.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+
+use reqwest::Url;
+use tracing_subscriber::EnvFilter;
+
+use super::{Cluster, Config, Error, Forwarding, SmsProvider};
+
+impl Config {
+    /// Refuses a config that no node can run with.
+    ///
+    /// # Errors
+    /// Names the setting, the problem and the correction.
+    pub fn check(&self) -> Result<(), Error> {
+        self.check_ranges("")?;
+        self.cluster.check_ranges("cluster.")?;
+        self.raft.check_ranges("raft.")?;
+        self.queue.check_ranges("queue.")?;
+        self.session.check_ranges("session.")?;
+        self.storage.check_ranges("storage.")?;
+        self.sms.check_ranges("sms.")?;
+        self.media.check_ranges("media.")?;
+        self.check_log()?;
+        self.check_names()?;
+        self.check_addresses()?;
+        self.check_web_url()?;
+        self.check_proxy()?;
+        self.check_cluster()?;
+        require(
+            is_domain(&self.xmpp.domain),
+            "xmpp.domain",
+            "must be a domain in lower case, such as chat.example",
+        )?;
+        let bucket = Url::parse(&self.media.bucket);
+        require(
+            self.media.bucket.is_empty() || bucket.is_ok_and(|url| url.scheme() == "s3"),
+            "media.bucket",
+            "must be a URL like s3://bucket/path",
+        )?;
+        if self.app.keys.contains("://") {
+            self.check_url("app.keys", &self.app.keys)?;
+        }
+        require(
+            !self.app.audience.is_empty(),
+            "app.audience",
+            "is empty; name the claim `aud` of your tokens",
+        )?;
+        self.check_sms()?;
+        self.check_push()
+    }
+
+    fn check_log(&self) -> Result<(), Error> {
+        require(
+            EnvFilter::try_new(&self.log.filter).is_ok(),
+            "log.filter",
+            "is not a filter like \"info,roost_cluster::peer=debug\"",
+        )
+    }
+
+    fn check_names(&self) -> Result<(), Error> {
+        require(
+            !self.data_dir.as_os_str().is_empty(),
+            "data_dir",
+            "is empty; name a directory",
+        )?;
+        let named = (1..=64).contains(&self.name.len()) && !self.name.contains(char::is_control);
+        require(named, "name", "must be 1 to 64 bytes of text")
+    }
+
+    fn check_addresses(&self) -> Result<(), Error> {
+        let listen = &self.listen;
+        require(
+            self.insecure || self.unencrypted_clients().is_none(),
+            "listen",
+            "has an address for clients beyond loopback without encryption: set tls.certificate and tls.key, or insecure = true \
+             if a proxy in front ends TLS",
+        )?;
+        require(
+            listen.admin.ip().is_loopback(),
+            "listen.admin",
+            "must be a loopback address, because its connections are not encrypted; from another host use ssh, or kubectl exec",
+        )?;
+        require(
+            self.tls.certificate.as_os_str().is_empty() == self.tls.key.as_os_str().is_empty(),
+            "tls.certificate",
+            "and tls.key must be set together",
+        )?;
+        // Without this address, clients get none and connect again to the address that they have.
+        if !self.advertise.client.is_empty() {
+            check_advertised("advertise.client", &self.advertise.client, listen.client)?;
+        }
+        check_advertised("advertise.peer", &self.advertise.peer, listen.peer)
+    }
+
+    fn check_web_url(&self) -> Result<(), Error> {
+        /// First path segments of the web port's routes. The node could not tell whether a proxy
+        /// has already stripped such a prefix.
+        const ROUTES: [&str; 4] = ["api", "files", "media", "session"];
+        if self.web.url.is_empty() {
+            return Ok(());
+        }
+        let path = self.web.base_path();
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "/-._~".contains(c);
+        let is_valid = Url::parse(&self.web.url).is_ok_and(|url| {
+            let has_only_origin_and_path =
+                self.web_url() == url.origin().ascii_serialization() + path.as_str();
+            ["http", "https"].contains(&url.scheme()) && has_only_origin_and_path
+        });
+        require(
+            is_valid && path.chars().all(is_plain) && !path.contains("//"),
+            "web.url",
+            "must be a URL like https://chat.example.com or https://example.com/chat",
+        )?;
+        require(
+            !path
+                .split('/')
+                .nth(1)
+                .is_some_and(|first| ROUTES.contains(&first)),
+            "web.url",
+            "has a path that starts with /api, /files, /media or /session, which Roost uses itself",
+        )
+    }
+
+    fn check_proxy(&self) -> Result<(), Error> {
+        let proxy = &self.proxy;
+        let trusted = proxy.trusted_networks()?;
+        require(
+            trusted.iter().all(|network| network.prefix_len() > 0),
+            "proxy.trusted",
+            "covers every address, so any client could forge its address: list only the proxies",
+        )?;
+        let ports = [proxy.client, proxy.web, proxy.xmpp, proxy.xmpps];
+        require(
+            trusted.is_empty() == (ports == [Forwarding::Off; 4]),
+            "proxy.trusted",
+            "must be set together with proxy.client, proxy.web, proxy.xmpp or proxy.xmpps",
+        )?;
+        for (key, port) in [("proxy.xmpp", proxy.xmpp), ("proxy.xmpps", proxy.xmpps)] {
+            require(
+                port != Forwarding::XForwardedFor,
+                key,
+                "must be proxy-protocol, because XMPP has no HTTP headers",
+            )?;
+        }
+        require(
+            proxy.web == Forwarding::Off || !self.web.url.is_empty(),
+            "web.url",
+            "must be set to the proxy's public URL, because proxy.web is set",
+        )
+    }
+
+    fn check_cluster(&self) -> Result<(), Error> {
+        let cluster = &self.cluster;
+        require(
+            cluster.shards == 0 || cluster.shards.is_power_of_two(),
+            "cluster.shards",
+            "must be a power of two, because a user's shard is the top bits of a hash",
+        )?;
+        let nodes = &cluster.initial_nodes;
+        for (place, node) in nodes.iter().enumerate() {
+            require(
+                is_host_port(node),
+                "cluster.initial_nodes",
+                "must be a list of host:port",
+            )?;
+            require(
+                !nodes[..place].contains(node),
+                "cluster.initial_nodes",
+                "names an address twice",
+            )?;
+        }
+        self.check_tokens()
+    }
+
+    fn check_tokens(&self) -> Result<(), Error> {
+        let tokens = &self.cluster.tokens;
+        let is_local = self.listen.peer.ip().is_loopback();
+        require(
+            !tokens.is_empty() || is_local && self.founding_nodes() == [self.advertised_peer()],
+            "cluster.tokens",
+            "is empty, so that no other node could connect: give all nodes the token that `roost token` prints",
+        )?;
+        require(
+            tokens.iter().all(|token| !token.reveal().is_empty()),
+            "cluster.tokens",
+            "holds an empty token",
+        )?;
+        require(
+            is_local || tokens.iter().all(super::Token::is_strong),
+            "cluster.tokens",
+            "holds a weak token while listen.peer is beyond loopback, where any host could test guesses: use tokens that \
+             `roost token` prints",
+        )
+    }
+
+    fn check_sms(&self) -> Result<(), Error> {
+        let sms = &self.sms;
+        let is_code = |code: &String| {
+            (1..=7).contains(&code.len()) && code.bytes().all(|digit| digit.is_ascii_digit())
+        };
+        require(
+            sms.countries.iter().all(is_code),
+            "sms.countries",
+            "must be a list of calling codes without +, such as [\"49\", \"43\"]",
+        )?;
+        let named =
+            (1..=32).contains(&sms.app_name.len()) && !sms.app_name.contains(char::is_control);
+        require(named, "sms.app_name", "must be 1 to 32 bytes of text")?;
+        if sms.provider == SmsProvider::Off {
+            return Ok(());
+        }
+        let is_account =
+            !sms.account.is_empty() && sms.account.bytes().all(|b| b.is_ascii_alphanumeric());
+        require(
+            sms.provider != SmsProvider::Twilio || is_account && !sms.sender.is_empty(),
+            "sms.account",
+            "must be Twilio's account SID, and sms.sender must be set, too",
+        )?;
+        require(
+            !sms.secret_file.as_os_str().is_empty(),
+            "sms.secret_file",
+            "is empty; name a file with the provider's secret",
+        )?;
+        self.check_sms_url()
+    }
+
+    fn check_sms_url(&self) -> Result<(), Error> {
+        let text = &self.sms.url;
+        if text.is_empty() && self.sms.provider == SmsProvider::Twilio {
+            return Ok(());
+        }
+        self.check_url("sms.url", text)
+    }
+
+    fn check_push(&self) -> Result<(), Error> {
+        let push = &self.push;
+        let is_set = |file: &Path| !file.as_os_str().is_empty();
+        if is_set(&push.fcm_account_file) {
+            self.check_url("push.fcm_url", &push.fcm_url)?;
+        }
+        if is_set(&push.apns_key_file) {
+            self.check_url("push.apns_url", &push.apns_url)?;
+            let ids = [&push.apns_key_id, &push.apns_team, &push.apns_topic];
+            require(
+                ids.iter().all(|id| !id.is_empty()),
+                "push.apns_key_file",
+                "needs push.apns_key_id, push.apns_team and push.apns_topic, too",
+            )?;
+        }
+        let contact = &push.web_contact;
+        require(
+            !is_set(&push.web_key_file)
+                || contact.starts_with("mailto:")
+                || contact.starts_with("https://"),
+            "push.web_contact",
+            "must be an address like mailto:admin@example.com or https://example.com/contact",
+        )?;
+        if !push.webhook_url.is_empty() {
+            self.check_url("push.webhook_url", &push.webhook_url)?;
+            require(
+                is_set(&push.webhook_secret_file),
+                "push.webhook_secret_file",
+                "is empty; name a file with the webhook's secret",
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Checks where a service outside the cluster is called.
+    fn check_url(&self, key: &'static str, text: &str) -> Result<(), Error> {
+        let url = Url::parse(text).ok();
+        let url = url.filter(|url| url.has_host() && ["http", "https"].contains(&url.scheme()));
+        require(
+            url.is_some(),
+            key,
+            "must be a URL like https://service.example/send",
+        )?;
+        let is_private = url.is_some_and(|url| url.scheme() == "https" || is_loopback(&url));
+        require(
+            is_private || self.insecure,
+            key,
+            "is beyond loopback without encryption, so that others could read secrets: use https://, or set insecure = true",
+        )
+    }
+}
+
+impl Cluster {
+    /// Refuses settings that differ from those with which the cluster was created.
+    ///
+    /// # Errors
+    /// [`Error::Fixed`].
+    pub fn check_fixed(&self, shards: u32, replication_factor: u32) -> Result<(), Error> {
+        for (key, value, fixed) in [
+            ("cluster.shards", self.shards, shards),
+            (
+                "cluster.replication_factor",
+                self.replication_factor,
+                replication_factor,
+            ),
+        ] {
+            if value != 0 && value != fixed {
+                return Err(Error::Fixed { key, value, fixed });
+            }
+        }
+        Ok(())
+    }
+
+    /// The shards and the replication factor of a cluster that is founded with these settings.
+    #[must_use]
+    pub fn founding(&self) -> (u32, u32) {
+        let or = |set, default| if set == 0 { default } else { set };
+        (or(self.shards, 16), or(self.replication_factor, 3))
+    }
+}
+
+/// Whether the URL names this host.
+#[must_use]
+pub fn is_loopback(url: &Url) -> bool {
+    let host = url.host_str().unwrap_or_default();
+    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+    host == "localhost" || address.is_ok_and(|address| address.is_loopback())
+}
+
+fn check_advertised(key: &'static str, text: &str, listen: SocketAddr) -> Result<(), Error> {
+    if text.is_empty() {
+        return require(
+            !listen.ip().is_unspecified(),
+            key,
+            "must be set, because the node listens on every address",
+        );
+    }
+    require(is_host_port(text), key, "must be host:port")
+}
+
+fn is_domain(text: &str) -> bool {
+    let fits = |c: char| c.is_alphanumeric() && !c.is_uppercase() || "-.".contains(c);
+    (1..=253).contains(&text.len()) && text.chars().all(fits)
+}
+
+fn is_host_port(text: &str) -> bool {
+    let Some((host, port)) = text.rsplit_once(':') else {
+        return false;
+    };
+    let host_is_one_word =
+        !host.is_empty() && !host.contains(|c: char| c.is_whitespace() || "/@".contains(c));
+    host_is_one_word && port.parse::<u16>().is_ok_and(|port| port != 0)
+}
+
+fn require(holds: bool, key: &'static str, problem: &'static str) -> Result<(), Error> {
+    if holds {
+        Ok(())
+    } else {
+        Err(Error::Refused { key, problem })
+    }
+}

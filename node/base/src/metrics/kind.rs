@@ -1,0 +1,117 @@
+//! The kinds of metric, and the labels that they take.
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use ::metrics::{Key, Level, Metadata, Unit, with_recorder};
+
+use crate::types::ShardId;
+
+/// The name, help text, unit, label and buckets of a metric.
+#[derive(Clone, Copy, Debug)]
+pub struct Definition {
+    /// The name in Prometheus.
+    pub name: &'static str,
+    /// The help text.
+    pub help: &'static str,
+    pub(super) unit: Unit,
+    /// The name of its label, if it has one.
+    pub label: Option<&'static str>,
+    pub(super) buckets: &'static [f64],
+}
+
+/// A label's value. Its type bounds the number of values.
+pub trait Label: sealed::Sealed {
+    /// The value as text.
+    fn text(self) -> ::metrics::SharedString;
+}
+
+mod sealed {
+    pub trait Sealed {}
+    impl Sealed for crate::types::ShardId {}
+    impl Sealed for &'static str {}
+}
+
+impl Label for ShardId {
+    fn text(self) -> ::metrics::SharedString {
+        self.to_string().into()
+    }
+}
+
+impl Label for &'static str {
+    fn text(self) -> ::metrics::SharedString {
+        self.into()
+    }
+}
+
+/// Whether the process-wide recorder is installed. Tests have one recorder per thread instead.
+static IS_INSTALLED: AtomicBool = AtomicBool::new(false);
+
+/// Notes that the process-wide recorder is installed, so that handles are cached from now on.
+pub(super) fn installed() {
+    IS_INSTALLED.store(true, Ordering::Release);
+}
+
+macro_rules! kinds {
+    ($($(#[$doc:meta])* $kind:ident by $register:ident;)*) => { $(
+        $(#[$doc])*
+        pub struct $kind {
+            pub(super) definition: Definition,
+            kept: OnceLock<::metrics::$kind>,
+        }
+
+        impl $kind {
+            pub(super) const fn new(definition: Definition) -> Self {
+                Self { definition, kept: OnceLock::new() }
+            }
+
+            /// The series of a metric without a label.
+            pub fn handle(&self) -> ::metrics::$kind {
+                let register =
+                    || with_recorder(|recorder| recorder.$register(&self.definition.key(None), &METADATA));
+                if IS_INSTALLED.load(Ordering::Acquire) { self.kept.get_or_init(register).clone() } else { register() }
+            }
+
+            /// The series of one label value.
+            pub fn of(&self, label: impl Label) -> ::metrics::$kind {
+                with_recorder(|recorder| {
+                    recorder.$register(&self.definition.key(Some(label.text())), &METADATA)
+                })
+            }
+
+            /// The metric's name.
+            #[must_use]
+            pub fn name(&self) -> &'static str {
+                self.definition.name
+            }
+        }
+    )* };
+}
+
+kinds! {
+    /// A number that only grows.
+    Counter by register_counter;
+    /// A number that goes up and down.
+    Gauge by register_gauge;
+    /// A distribution of values.
+    Histogram by register_histogram;
+}
+
+pub(super) static METADATA: Metadata<'static> = Metadata::new("roost", Level::INFO, None);
+
+impl Definition {
+    pub(super) fn key(&self, value: Option<::metrics::SharedString>) -> Key {
+        debug_assert_eq!(
+            self.label.is_some(),
+            value.is_some(),
+            "{}: a label value is given exactly if the metric has a label",
+            self.name
+        );
+        match (self.label, value) {
+            (Some(label), Some(value)) => {
+                Key::from_parts(self.name, vec![::metrics::Label::new(label, value)])
+            }
+            _ => Key::from_static_name(self.name),
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! Every metric of the node, in one place.
+//!
+//! Names are `roost_<module>_<thing>_<unit>`, in base units. Counters, and only counters, end in `_total`. A metric has
+//! at most one label, whose values are bounded: a shard's number, or a word from the source code ([`Label`] accepts
+//! nothing else). A label is never a user, a message id or an address. The leader of a shard sets the shard's gauges. A
+//! node that stops leading sets them to 0, so that sums over all nodes count nothing twice.
+//!
+//! A handle without a label is cached. A handle with a label is looked up each time, so keep it where events are frequent.
+
+mod definitions;
+mod kind;
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use ::metrics::{KeyName, Recorder, with_recorder};
+use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
+use metrics_process::Collector;
+use roost_proto::admin::Load;
+
+pub use self::definitions::*;
+use self::kind::METADATA;
+pub use self::kind::{Counter, Definition, Gauge, Histogram, Label};
+use crate::config::Config;
+
+/// Interval between calls of [`Exposition::upkeep`].
+pub const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The metrics of this process, as `/metrics` shows them.
+#[derive(Clone)]
+pub struct Exposition {
+    metrics: PrometheusHandle,
+    /// The standard `process_` metrics of Prometheus' client libraries: processor time, memory, open files, start time.
+    process: Collector,
+}
+
+impl Exposition {
+    /// All metrics in Prometheus' text format.
+    #[must_use]
+    pub fn render(&self) -> String {
+        self.process.collect();
+        if let Some(log) = crate::stderr::queue() {
+            PENDING_LOG_LINES.handle().set(log.pending_lines() as f64);
+            DROPPED_LOG_LINES.handle().absolute(log.dropped_lines());
+        }
+        self.metrics.render()
+    }
+
+    /// The node's load, computed from its metrics.
+    pub fn load(&self) -> Load {
+        let text = self.metrics.render();
+        // The sum over all labels.
+        let sum = |name: &str| {
+            let samples = text.lines().filter_map(|line| {
+                let rest = line.strip_prefix(name)?;
+                rest.starts_with([' ', '{'])
+                    .then(|| rest.rsplit(' ').next()?.parse::<f64>().ok())?
+            });
+            samples.sum::<f64>()
+        };
+        let events = |histogram: &Histogram| sum(&format!("{}_count", histogram.name())) as u64;
+        Load {
+            accepted: events(&ACCEPT_LATENCY),
+            delivered: events(&DELIVERY_LATENCY),
+            refused: sum(REFUSED_SENDS.name()) as u64,
+            syncs: events(&SYNC_LATENCY),
+            sync_seconds: sum(&format!("{}_sum", SYNC_LATENCY.name())),
+            sessions: sum(SESSIONS.name()) as u64,
+            disk_free_ratio: sum(DISK_FREE_RATIO.name()),
+        }
+    }
+
+    /// Limits the memory of histograms. Call it every [`UPKEEP_INTERVAL`], even when `/metrics` is never requested.
+    pub fn upkeep(&self) {
+        self.metrics.run_upkeep();
+    }
+}
+
+/// Installs the recorder of this process. Call it once, before any handle is made.
+///
+/// # Errors
+/// When another recorder is installed.
+pub fn install() -> Result<Exposition, BuildError> {
+    let handle = builder()?.install_recorder()?;
+    kind::installed();
+    with_recorder(|recorder| describe(recorder));
+    let process = Collector::default();
+    process.describe();
+    Ok(Exposition {
+        metrics: handle,
+        process,
+    })
+}
+
+/// Exposes the bounds that are settings, so that they can be compared with the gauges.
+pub fn set_bounds(config: &Config) {
+    macro_rules! set {
+        ($($section:ident: $($setting:ident)*;)*) => { $($(
+            let bound = concat!(stringify!($section), ".", stringify!($setting));
+            BOUND.of(bound).set(config.$section.$setting as f64);
+        )*)* };
+    }
+    set! {
+        session: sessions_max;
+        queue: entries_max bytes_max sender_ids_max;
+        raft: log_bytes_max;
+        storage: disk_reserve_percent memory_bytes;
+        sms: per_day_max;
+    }
+}
+
+fn builder() -> Result<PrometheusBuilder, BuildError> {
+    ALL.iter()
+        .filter(|(_, metric)| !metric.buckets.is_empty())
+        .try_fold(PrometheusBuilder::new(), |builder, (_, metric)| {
+            builder.set_buckets_for_metric(Matcher::Full(metric.name.to_owned()), metric.buckets)
+        })
+}
+
+fn describe(recorder: &dyn Recorder) {
+    for (kind, metric) in ALL {
+        let (name, help) = (KeyName::from_const_str(metric.name), metric.help.into());
+        match *kind {
+            "Counter" => {
+                recorder.describe_counter(name, Some(metric.unit), help);
+                // Register the counter at 0: Prometheus sees no increase in a counter that first appears as 1.
+                if metric.label.is_none() {
+                    let counter = recorder.register_counter(&metric.key(None), &METADATA);
+                    counter.increment(0);
+                }
+            }
+            "Gauge" => recorder.describe_gauge(name, Some(metric.unit), help),
+            _ => recorder.describe_histogram(name, Some(metric.unit), help),
+        }
+    }
+}

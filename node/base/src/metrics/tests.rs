@@ -1,0 +1,150 @@
+use ::metrics::Unit;
+
+use super::definitions::ALL;
+use super::*;
+use crate::types::ShardId;
+
+const MODULES: &[&str] = &[
+    "session", "accounts", "shard", "replica", "raft", "storage", "router", "peer", "sms", "push",
+    "canary", "node", "config", "media", "webhook",
+];
+
+/// The allowed units at the end of a name, before `_total`.
+const UNITS: &[&str] = &[
+    "seconds",
+    "bytes",
+    "entries",
+    "sessions",
+    "sends",
+    "frames",
+    "rows",
+    "ids",
+    "chains",
+    "marks",
+    "reads",
+    "receipts",
+    "proposals",
+    "commands",
+    "attachments",
+    "watches",
+    "devices",
+    "files",
+    "signals",
+    "replicas",
+    "moves",
+    "restarts",
+    "code",
+    "term",
+    "elections",
+    "snapshots",
+    "appends",
+    "ranges",
+    "pumps",
+    "retries",
+    "callbacks",
+    "syncs",
+    "stalls",
+    "ratio",
+    "forwards",
+    "lines",
+    "links",
+    "connections",
+    "redials",
+    "calls",
+    "grants",
+    "replies",
+    "messages",
+    "texts",
+    "wakes",
+    "copies",
+    "states",
+    "flag",
+    "limit",
+];
+
+/// Every name follows the rule, has a description and is unique.
+#[test]
+fn names_follow_the_rule() {
+    let mut names: Vec<&str> = ALL.iter().map(|(_, metric)| metric.name).collect();
+    for (
+        kind,
+        Definition {
+            name,
+            help,
+            buckets,
+            ..
+        },
+    ) in ALL
+    {
+        let rest = name.strip_suffix("_total");
+        assert_eq!(
+            rest.is_some(),
+            *kind == "Counter",
+            "{name}: counters end in _total"
+        );
+        let words: Vec<&str> = rest.unwrap_or(name).split('_').collect();
+        assert_eq!(words[0], "roost", "{name}");
+        assert!(MODULES.contains(&words[1]), "{name}: unknown module");
+        assert!(
+            words.len() > 2 && UNITS.contains(&words[words.len() - 1]),
+            "{name}: unknown unit"
+        );
+        assert!(help.len() > 20 && help.ends_with('.'), "{name}: {help}");
+        assert_eq!(
+            !buckets.is_empty(),
+            *kind == "Histogram",
+            "{name}: histograms have buckets"
+        );
+        assert!(buckets.is_sorted(), "{name}");
+    }
+    names.sort_unstable();
+    let count = names.len();
+    names.dedup();
+    assert_eq!(names.len(), count, "a name stands twice");
+}
+
+/// Units agree with names.
+#[test]
+fn units_are_base_units() {
+    for (_, Definition { name, unit, .. }) in ALL {
+        let named = name.trim_end_matches("_total");
+        assert_eq!(
+            named.ends_with("_seconds"),
+            *unit == Unit::Seconds,
+            "{name}"
+        );
+        assert_eq!(named.ends_with("_bytes"), *unit == Unit::Bytes, "{name}");
+    }
+}
+
+/// A recorded value is rendered with its description, and histograms have buckets.
+#[test]
+fn recorded_is_rendered() {
+    let recorder = builder().expect("buckets are valid").build_recorder();
+    ::metrics::with_local_recorder(&recorder, || {
+        describe(&recorder);
+        ACCEPT_LATENCY.handle().record(0.003);
+        QUEUE_ENTRIES.of(ShardId(3)).set(7.0);
+        RAFT_TERM.of(ShardId::META).set(2.0);
+        REFUSED_SENDS.of("QUEUE_FULL").increment(1);
+        let mut config = Config::default();
+        config.session.sessions_max = 100_000;
+        set_bounds(&config);
+    });
+    let text = recorder.handle().render();
+    for line in [
+        "# TYPE roost_session_accept_latency_seconds histogram",
+        "roost_session_accept_latency_seconds_bucket{le=\"0.005\"} 1",
+        "roost_shard_queue_entries{shard=\"3\"} 7",
+        "roost_raft_current_term{shard=\"meta\"} 2",
+        "roost_session_refused_sends_total{code=\"QUEUE_FULL\"} 1",
+        "roost_config_bound_limit{bound=\"session.sessions_max\"} 100000",
+        "roost_canary_lost_messages_total 0",
+    ] {
+        assert!(text.contains(line), "{line} is not in:\n{text}");
+    }
+    assert!(
+        text.contains("# HELP roost_shard_queue_entries Entries in all queues"),
+        "{text}"
+    );
+}

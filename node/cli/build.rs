@@ -1,0 +1,28 @@
+//! Provides the commit that the binary is built from, for `roost --version`.
+
+use std::path::Path;
+use std::process::Command;
+
+fn main() {
+    // The log of HEAD grows with every commit and checkout; without a repository there is nothing to watch.
+    if let Some(log) = git(&["rev-parse", "--git-path", "logs/HEAD"])
+        && Path::new(&log).exists()
+    {
+        println!("cargo:rerun-if-changed={log}");
+    }
+    println!("cargo:rerun-if-changed=build.rs");
+    println!("cargo:rerun-if-env-changed=ROOST_COMMIT");
+    // Set where the source is built without its repository, as in a container.
+    let said = std::env::var("ROOST_COMMIT").ok();
+    let commit = said.or_else(|| git(&["rev-parse", "--short=12", "HEAD"]));
+    println!(
+        "cargo:rustc-env=ROOST_COMMIT={}",
+        commit.as_deref().unwrap_or("unknown")
+    );
+}
+
+fn git(arguments: &[&str]) -> Option<String> {
+    let output = Command::new("git").args(arguments).output().ok()?;
+    let text = String::from_utf8(output.stdout).ok()?;
+    (output.status.success() && !text.trim().is_empty()).then(|| text.trim().to_owned())
+}

@@ -1,0 +1,250 @@
+//! `roost account`: the administrator's commands for accounts and devices.
+
+use std::io::Write as _;
+
+use clap::Subcommand;
+use roost_admin_client::AdminError;
+use roost_base::types::UserId;
+use roost_client::{Code, Credentials, NewDevice};
+use roost_proto::admin::ExportedRow;
+
+use crate::connection_args::{AdminArgs, ServerArgs, parse_device, parse_user};
+use crate::exit_code::{Exit, Failure};
+use crate::output::printable;
+use crate::service_account;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Create an account with its first device, or add a device to an account, and write the device's credentials. If the command
+    /// is interrupted, run it again to finish it.
+    Add {
+        /// The account: a phone number like +4915112345678, or a service's name.
+        #[arg(value_name = "PHONE", value_parser = parse_user)]
+        user: UserId,
+        /// The name of the device.
+        #[arg(long, value_name = "NAME", value_parser = parse_device)]
+        device: String,
+        /// Print the device's credentials instead of storing them here. They are a secret: copy them to the device safely.
+        #[arg(long)]
+        print: bool,
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
+    /// Show all accounts, their devices and the size of their queues.
+    List {
+        /// Also show what stands for each account in admin.log.
+        #[arg(long)]
+        log_names: bool,
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
+    /// Remove an account with its queue, or one device. Its credentials on this host are removed, too.
+    Remove {
+        /// The account.
+        #[arg(value_name = "PHONE", value_parser = parse_user)]
+        user: UserId,
+        /// Remove only this device. The queue then no longer keeps messages for it.
+        #[arg(long, value_name = "NAME", value_parser = parse_device)]
+        device: Option<String>,
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
+    /// End an account's sessions and refuse new ones. Its messages are kept.
+    Suspend(AccountArgs),
+    /// Allow a suspended account to log in again.
+    Resume(AccountArgs),
+    /// Remove an account's registration lock, for an owner who has forgotten its code.
+    Unlock(AccountArgs),
+    /// Print everything that the cluster stores about an account, one JSON object per line: kind, row. Secrets are left out.
+    Export(AccountArgs),
+    #[command(flatten)]
+    Service(service_account::Action),
+}
+
+#[derive(Debug, clap::Args)]
+struct AccountArgs {
+    /// The account.
+    #[arg(value_name = "PHONE", value_parser = parse_user)]
+    user: UserId,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
+    match args.action {
+        Action::Add {
+            user,
+            device,
+            print,
+            admin,
+        } => add(user.as_str(), &device, print, &admin, server).await,
+        Action::List { log_names, admin } => list(log_names, &admin, server).await,
+        Action::Remove {
+            user,
+            device,
+            admin,
+        } => remove(user.as_str(), device.as_deref(), &admin, server).await,
+        Action::Suspend(args) => suspend(&args, true, server).await,
+        Action::Resume(args) => suspend(&args, false, server).await,
+        Action::Unlock(args) => unlock(&args, server).await,
+        Action::Export(args) => export(&args, server).await,
+        Action::Service(action) => service_account::run(action, server).await,
+    }
+}
+
+async fn add(
+    user: &str,
+    device_name: &str,
+    print: bool,
+    admin: &AdminArgs,
+    server: &ServerArgs,
+) -> Result<Exit, Failure> {
+    let dir = server.credentials_dir()?;
+    let admin = admin.admin(server)?;
+    // The key is on disk before the server knows of it. If anything fails from here on, the same command adds the same device.
+    let new = NewDevice::begin(&dir, user, device_name)?;
+    let added = admin.add_device(user, device_name, new.key()).await?;
+    let (credentials, path) = new.finish(added.device)?;
+    let mut out = std::io::stdout().lock();
+    if print {
+        writeln!(out, "{}", serde_json::json!(credentials))?;
+        Credentials::remove(&dir, user, device_name)?;
+        return Ok(Exit::Done);
+    }
+    writeln!(
+        out,
+        "added {user}/{} as device {}; credentials in {}",
+        credentials.device_name,
+        credentials.device,
+        path.display()
+    )?;
+    Ok(Exit::Done)
+}
+
+async fn list(log_names: bool, admin: &AdminArgs, server: &ServerArgs) -> Result<Exit, Failure> {
+    let mut written = Ok(());
+    let mut out = std::io::BufWriter::new(std::io::stdout());
+    let admin = admin.admin(server)?;
+    admin
+        .list_accounts(|account| {
+            if written.is_err() {
+                return;
+            }
+            let devices: Vec<String> = account
+                .devices
+                .iter()
+                .map(|device| format!("{} ({})", printable(&device.name), device.device))
+                .collect();
+            let log_name = if log_names {
+                format!(" {}", account.log_name)
+            } else {
+                String::new()
+            };
+            written = writeln!(
+                out,
+                "{}{log_name}  devices: {}  waiting: {} messages, {} bytes",
+                printable(&account.user),
+                if devices.is_empty() {
+                    "none".to_owned()
+                } else {
+                    devices.join(", ")
+                },
+                account.queued_entries,
+                account.queued_bytes,
+            );
+        })
+        .await?;
+    written?;
+    out.flush()?;
+    Ok(Exit::Done)
+}
+
+async fn remove(
+    user: &str,
+    device: Option<&str>,
+    admin: &AdminArgs,
+    server: &ServerArgs,
+) -> Result<Exit, Failure> {
+    let dir = server.credentials_dir()?;
+    let admin = admin.admin(server)?;
+    // The server comes first: if the command is interrupted here, running it again removes the credentials.
+    let removed = match device {
+        Some(device) => admin.remove_device(user, device).await,
+        None => admin.remove_account(user).await,
+    };
+    // The credentials may belong to another cluster and be the only key to a device there.
+    if let Err(AdminError::Refused(refusal)) = &removed
+        && refusal.code == Code::NotFound
+        && !Credentials::devices(&dir, user)?.is_empty()
+    {
+        let theirs = dir.join(user);
+        return Err(Failure::new(
+            Exit::Refused,
+            format!(
+                "{refusal}; the credentials in {} belong to another cluster: delete them if that cluster no longer exists",
+                theirs.display()
+            ),
+        ));
+    }
+    removed?;
+    match device {
+        Some(device) => Credentials::remove(&dir, user, device)?,
+        None => Credentials::remove_all(&dir, user)?,
+    }
+    let what = device.map_or_else(|| user.to_owned(), |device| format!("{user}/{device}"));
+    writeln!(std::io::stdout(), "removed {what}")?;
+    Ok(Exit::Done)
+}
+
+async fn suspend(
+    args: &AccountArgs,
+    suspended: bool,
+    server: &ServerArgs,
+) -> Result<Exit, Failure> {
+    let user = args.user.as_str();
+    args.admin
+        .admin(server)?
+        .suspend_account(user, suspended)
+        .await?;
+    let done = if suspended { "suspended" } else { "resumed" };
+    writeln!(std::io::stdout(), "{done} {user}")?;
+    Ok(Exit::Done)
+}
+
+async fn unlock(args: &AccountArgs, server: &ServerArgs) -> Result<Exit, Failure> {
+    let user = args.user.as_str();
+    args.admin.admin(server)?.unlock_account(user).await?;
+    writeln!(std::io::stdout(), "{user} has no registration lock")?;
+    Ok(Exit::Done)
+}
+
+async fn export(args: &AccountArgs, server: &ServerArgs) -> Result<Exit, Failure> {
+    let mut written = Ok(());
+    let mut out = std::io::BufWriter::new(std::io::stdout());
+    let admin = args.admin.admin(server)?;
+    admin
+        .export_account(args.user.as_str(), |row| {
+            if written.is_ok() {
+                written = write_row(&mut out, &row);
+            }
+        })
+        .await?;
+    written?;
+    out.flush()?;
+    Ok(Exit::Done)
+}
+
+fn write_row(out: &mut impl std::io::Write, row: &ExportedRow) -> std::io::Result<()> {
+    let content: serde_json::Value = serde_json::from_str(&row.json)?;
+    writeln!(
+        out,
+        "{}",
+        serde_json::json!({ "kind": row.kind, "row": content })
+    )
+}

@@ -1,0 +1,137 @@
+//! The results of the backup commands, as lines for people or as one JSON object.
+
+use std::io::{self, Write as _, stdout};
+use std::time::Instant;
+
+use roost_proto::storage::{Contents, FileCopy};
+use roost_server::backup::{Name, Plan, Verdict};
+use serde_json::{Map, Value, json};
+
+use crate::exit_code::{Exit, Failure};
+use crate::output::time;
+
+/// Prints lines at once, or collects the fields of the JSON object.
+pub(super) struct Output {
+    /// `None` without `--json`.
+    object: Option<Map<String, Value>>,
+}
+
+impl Output {
+    pub(super) fn new(is_json: bool) -> Self {
+        Self {
+            object: is_json.then(Map::new),
+        }
+    }
+
+    pub(super) fn line(&self, line: String) -> io::Result<()> {
+        match self.object {
+            Some(_) => Ok(()),
+            None => writeln!(stdout(), "{line}"),
+        }
+    }
+
+    pub(super) fn set(&mut self, field: &str, value: impl Into<Value>) {
+        if let Some(object) = &mut self.object {
+            object.insert(field.to_owned(), value.into());
+        }
+    }
+
+    /// Reports a prune. Without `lists_kept`, prints only what is deleted or damaged.
+    pub(super) fn plan(
+        &mut self,
+        plan: &Plan,
+        is_dry_run: bool,
+        lists_kept: bool,
+    ) -> io::Result<()> {
+        let (keep, delete) = if is_dry_run {
+            ("would keep", "would delete")
+        } else {
+            ("kept", "deleted")
+        };
+        let mut backups = Vec::new();
+        for (name, verdict) in &plan.backups {
+            let (action, line) = match verdict {
+                Verdict::Keep => ("keep", format!("{keep} {name}")),
+                Verdict::KeepDamaged => {
+                    ("keep-damaged", format!("{keep} {name}, which is DAMAGED"))
+                }
+                Verdict::Delete => ("delete", format!("{delete} {name}")),
+                Verdict::DeleteIncomplete => (
+                    "delete-incomplete",
+                    format!("{delete} {name}, which is incomplete"),
+                ),
+            };
+            if lists_kept || *verdict != Verdict::Keep {
+                self.line(line)?;
+            }
+            backups.push(json!({"name": name.to_string(), "action": action}));
+        }
+        if lists_kept || plan.bytes > 0 {
+            let size = megabytes(plan.bytes);
+            self.line(format!(
+                "{delete} {size:.1} MB in all, with {} unused files",
+                plan.files
+            ))?;
+        }
+        let pruned = json!({"dry_run": is_dry_run, "backups": backups, "files": plan.files, "bytes": plan.bytes});
+        self.set("prune", pruned);
+        Ok(())
+    }
+
+    /// Prints the JSON object, with the field `error` if the command fails.
+    pub(super) fn finish(mut self, result: Result<(), Failure>) -> Result<Exit, Failure> {
+        if let Err(failure) = &result {
+            self.set("error", failure.to_string());
+        }
+        if let Some(object) = self.object {
+            writeln!(stdout(), "{}", Value::Object(object))?;
+        }
+        result.map(|()| Exit::Done)
+    }
+}
+
+pub(super) fn backup(name: &Name, contents: &Contents) -> Value {
+    json!({
+        "name": name.to_string(),
+        "number": name.sequence,
+        "time": time(name.time_s * 1_000),
+        "cluster": contents.cluster_id,
+        "shards": contents.shard_bytes.len(),
+        "state_bytes": contents.shard_bytes.iter().sum::<u64>(),
+        "files": files(contents, FileCopy::Stored).count(),
+        "file_bytes": files(contents, FileCopy::Stored).sum::<u64>(),
+        "missing_files": files(contents, FileCopy::Missing).count(),
+    })
+}
+
+pub(super) fn summary(contents: &Contents) -> String {
+    let text = format!(
+        "cluster {}, {} shards with {:.1} MB, {} files with {:.1} MB",
+        contents.cluster_id,
+        contents.shard_bytes.len(),
+        megabytes(contents.shard_bytes.iter().sum()),
+        files(contents, FileCopy::Stored).count(),
+        megabytes(files(contents, FileCopy::Stored).sum()),
+    );
+    match files(contents, FileCopy::Missing).count() {
+        0 => text,
+        missing => format!("{text}, {missing} files are MISSING"),
+    }
+}
+
+pub(super) fn rate(bytes: u64, began: Instant) -> String {
+    let (size, seconds) = (megabytes(bytes), began.elapsed().as_secs_f64());
+    format!("{size:.1} MB in {seconds:.1} s, {:.1} MB/s", size / seconds)
+}
+
+/// Returns the sizes of the files in this state.
+fn files(contents: &Contents, copy: FileCopy) -> impl Iterator<Item = u64> {
+    let files = contents.files.iter();
+    files
+        .filter(move |file| file.copy() == copy)
+        .map(|file| file.size)
+}
+
+fn megabytes(bytes: u64) -> f64 {
+    bytes as f64 / 1e6
+}

@@ -1,0 +1,178 @@
+//! `roost restore`.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
+use std::time::Instant;
+
+use anyhow::Context as _;
+use roost_server::backup::replay::{Entry, Replay, Verdict};
+use roost_server::backup::{Backup, Name, Repository};
+use roost_server::node;
+use serde_json::{Value, json};
+
+use super::output::{self, Output, rate, summary};
+use super::{Selection, failure, with_progress};
+use crate::exit_code::{Exit, Failure};
+use crate::node::Settings;
+use crate::output::time;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    #[command(flatten)]
+    selection: Selection,
+    /// Reapply the changes of accounts that this file records and the backup lacks. Pass admin.log
+    /// of every node, and files with lines like
+    /// {"command":"remove-device","account":"+49...","name":"phone"}. May be repeated.
+    #[arg(long, value_name = "FILE")]
+    replay: Vec<PathBuf>,
+    /// Restore everything else if files of users are damaged or missing in the backup.
+    #[arg(long)]
+    without_lost_files: bool,
+    #[command(flatten)]
+    settings: Settings,
+}
+
+pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
+    let (config, began) = (args.settings.load()?, Instant::now());
+    let mut replay = Replay::default();
+    for path in &args.replay {
+        let file = path.display().to_string();
+        let text = fs::read_to_string(path).with_context(|| file.clone());
+        let added = text.and_then(|text| replay.add(&file, &text));
+        added.map_err(|error| Failure::usage(format!("{error:#}")))?;
+    }
+    let repository = args.selection.repository.open().await?;
+    let name = select(&repository, &args.selection).await?;
+    let backup = Backup::open(&repository, name).await;
+    let backup = backup.context("nothing is restored; choose an older backup with --backup");
+    let mut backup = backup.map_err(failure)?;
+    let restore = node::restore(&config, &mut backup, &mut replay, args.without_lost_files);
+    let restored = with_progress(&repository, restore).await.map_err(failure)?;
+
+    let (name, contents) = (&backup.name, &backup.contents);
+    let mut output = Output::new(args.selection.repository.json);
+    output.line(format!("restored backup {name}: {}", summary(contents)))?;
+    output.line(format!(
+        "verified and wrote {}",
+        rate(backup.bytes(), began)
+    ))?;
+    output.line(format!(
+        "new cluster {}: {} accounts, {} queued messages",
+        restored.cluster_id, restored.accounts, restored.entries
+    ))?;
+    for line in replay_report(replay.entries()) {
+        output.line(line)?;
+    }
+    let unless = if args.replay.is_empty() {
+        "; see --replay"
+    } else {
+        ", unless replayed"
+    };
+    output.line(format!(
+        "All changes since {} are undone{unless}: removed devices, erased accounts and revoked \
+         tokens are back, and blocks and new accounts are gone.\n\
+         Next: make sure that no node of the old cluster runs. Start this node with the same \
+         settings, and then the others with empty data directories. The new admin token is in {}.",
+        time(contents.time_ms),
+        config.data_dir.display(),
+    ))?;
+    output.set("backup", output::backup(name, contents));
+    output.set("cluster", restored.cluster_id);
+    output.set("accounts", restored.accounts);
+    output.set("queued_messages", restored.entries);
+    output.set(
+        "replay",
+        replay.entries().iter().map(entry_json).collect::<Vec<_>>(),
+    );
+    let open = replay
+        .entries()
+        .iter()
+        .filter(|it| it.verdict.needs_attention())
+        .count();
+    if open > 0 {
+        eprintln!(
+            "warning: {open} lines were NOT or only PARTLY replayed; check them before clients connect"
+        );
+    }
+    output.finish(Ok(()))
+}
+
+/// Never chooses between clusters: the newest backup may be that of a rehearsal.
+async fn select(repository: &Repository, selection: &Selection) -> Result<Name, Failure> {
+    let names = repository
+        .select(selection.backup.as_deref(), selection.cluster.as_deref())
+        .await;
+    match &names.map_err(failure)?[..] {
+        [name] => Ok(name.clone()),
+        names => {
+            let describe = |name: &Name| format!("{} (newest backup: {name})", name.cluster);
+            Err(Failure::usage(format!(
+                "this repository has backups of several clusters; choose one with --cluster: {}",
+                names.iter().map(describe).collect::<Vec<_>>().join(", ")
+            )))
+        }
+    }
+}
+
+/// Accounts for every line: one by one if it needs attention, otherwise as ranges of numbers.
+fn replay_report(entries: &[Entry]) -> Vec<String> {
+    let mut ranges: BTreeMap<(&str, Verdict), Vec<(usize, usize)>> = BTreeMap::new();
+    let mut attention = Vec::new();
+    for Entry {
+        file,
+        number,
+        line,
+        verdict,
+    } in entries
+    {
+        if verdict.needs_attention() {
+            let command = json!(line.command);
+            let what = [
+                &line.time,
+                command.as_str().unwrap_or_default(),
+                &line.account,
+                &line.name,
+            ];
+            let what = what.join(" ");
+            attention.push(format!(
+                "{file}, line {number} ({}): {}",
+                what.trim(),
+                verdict.describe()
+            ));
+            continue;
+        }
+        let ranges = ranges.entry((file, *verdict)).or_default();
+        match ranges.last_mut() {
+            Some((_, last)) if *last + 1 == *number => *last = *number,
+            _ => ranges.push((*number, *number)),
+        }
+    }
+    let report = ranges.into_iter().map(|((file, verdict), ranges)| {
+        let text = |(first, last)| {
+            if first == last {
+                format!("{first}")
+            } else {
+                format!("{first}-{last}")
+            }
+        };
+        let numbers: Vec<String> = ranges.into_iter().map(text).collect();
+        format!(
+            "{file}, lines {}: {}",
+            numbers.join(","),
+            verdict.describe()
+        )
+    });
+    report.chain(attention).collect()
+}
+
+fn entry_json(entry: &Entry) -> Value {
+    json!({
+        "file": entry.file,
+        "line": entry.number,
+        "command": entry.line.command,
+        "applied": entry.verdict.is_applied(),
+        "needs_attention": entry.verdict.needs_attention(),
+        "result": entry.verdict.describe(),
+    })
+}

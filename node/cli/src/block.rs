@@ -1,0 +1,52 @@
+//! `roost block` and `roost unblock`: the users whose messages an account does not want.
+
+use std::io::Write as _;
+
+use roost_base::types::UserId;
+
+use crate::connection_args::{ServerArgs, Who, parse_user};
+use crate::exit_code::{Exit, Failure};
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Messages of a blocked user are dropped. That user is not told: such messages keep one tick. Without USER, the command
+prints the blocked users, one per line.")]
+pub(crate) struct Args {
+    /// Your account. DEVICE may be left out if the account has only one device here.
+    #[arg(long = "as", value_name = "PHONE[/DEVICE]")]
+    by: Who,
+    /// The user to block.
+    #[arg(value_name = "USER", value_parser = parse_user)]
+    user: Option<UserId>,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct UnblockArgs {
+    /// Your account. DEVICE may be left out if the account has only one device here.
+    #[arg(long = "as", value_name = "PHONE[/DEVICE]")]
+    by: Who,
+    /// The blocked user. Messages that were dropped do not come back.
+    #[arg(value_name = "USER", value_parser = parse_user)]
+    user: UserId,
+}
+
+pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
+    let account = server.own_account(&args.by)?;
+    let mut out = std::io::stdout();
+    if let Some(user) = args.user {
+        account.set_blocked(user.as_str(), true).await?;
+        writeln!(out, "blocked {user}")?;
+        return Ok(Exit::Done);
+    }
+    for user in account.list_blocked().await? {
+        writeln!(out, "{user}")?;
+    }
+    Ok(Exit::Done)
+}
+
+pub(crate) async fn unblock(args: UnblockArgs, server: &ServerArgs) -> Result<Exit, Failure> {
+    let account = server.own_account(&args.by)?;
+    account.set_blocked(args.user.as_str(), false).await?;
+    writeln!(std::io::stdout(), "unblocked {}", args.user)?;
+    Ok(Exit::Done)
+}

@@ -1,0 +1,113 @@
+//! `roost bucket`: the files that other clusters have left in the bucket of `media.bucket`.
+//!
+//! A restored cluster has its own copy of each file. It never deletes those of the old cluster by
+//! itself, because it may be a rehearsal while the old cluster still serves users.
+
+use std::io::{Write as _, stdout};
+
+use clap::Subcommand;
+use roost_base::config;
+use roost_cluster::context::system_wall_clock;
+use roost_messaging::media::{Bucket, Usage};
+
+use crate::connection_args::{AdminArgs, ServerArgs};
+use crate::exit_code::{Exit, Failure};
+use crate::output::time;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// List the clusters that have files in a bucket.
+    List(Target),
+    /// Delete the files of a cluster that has been stopped for at least three hours.
+    Delete {
+        #[command(flatten)]
+        target: Target,
+        /// The full id of the stopped cluster, as `roost bucket list` prints it.
+        #[arg(long, value_name = "ID")]
+        cluster: String,
+        /// Print what would be deleted, and delete nothing.
+        #[arg(long)]
+        dry_run: bool,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+struct Target {
+    /// The value of media.bucket, such as s3://bucket/files. S3 credentials are read from
+    /// AWS_ACCESS_KEY_ID and the other AWS variables.
+    #[arg(value_name = "URL")]
+    url: String,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
+    let (Action::List(target) | Action::Delete { target, .. }) = &args.action;
+    let own = target.admin.admin(server)?.status().await?.cluster_id;
+    let settings = config::Media {
+        bucket: target.url.clone(),
+        ..config::Media::default()
+    };
+    let bucket = Bucket::open(&settings).ok().flatten();
+    let bucket = bucket.ok_or_else(|| Failure::usage("expected a URL like s3://bucket/files"))?;
+    let failed = |error| Failure::new(Exit::Unavailable, format!("the bucket has failed: {error}"));
+    let clusters = bucket.usage().await.map_err(failed)?;
+    let Action::Delete {
+        cluster, dry_run, ..
+    } = &args.action
+    else {
+        for (id, usage) in &clusters {
+            let mark = if *id == own { " (this cluster)" } else { "" };
+            writeln!(stdout(), "{id}{mark}: {}", describe(usage))?;
+        }
+        if clusters.is_empty() {
+            eprintln!("no cluster has files at {}", target.url);
+        }
+        return Ok(Exit::Done);
+    };
+    let refuse = |why: &str| Failure::new(Exit::Refused, format!("nothing is deleted: {why}"));
+    let usage = clusters.get(cluster);
+    let usage = usage.ok_or_else(|| refuse("no cluster of this id has files there"))?;
+    if *cluster == own {
+        return Err(refuse("that is this cluster"));
+    }
+    if usage.may_be_running(system_wall_clock()()) {
+        let why = format!(
+            "that cluster was running at {}. Stop it for good, and try again in three hours",
+            time(usage.heartbeat_ms)
+        );
+        return Err(refuse(&why));
+    }
+    if !dry_run {
+        bucket
+            .of_cluster(cluster)
+            .delete_all()
+            .await
+            .map_err(failed)?;
+    }
+    let verb = if *dry_run { "would delete" } else { "deleted" };
+    writeln!(
+        stdout(),
+        "{verb} the files of cluster {cluster}: {}",
+        describe(usage)
+    )?;
+    Ok(Exit::Done)
+}
+
+fn describe(usage: &Usage) -> String {
+    let text = format!(
+        "{} files with {:.1} MB",
+        usage.files,
+        usage.bytes as f64 / 1e6
+    );
+    match usage.heartbeat_ms {
+        0 => text,
+        seen_ms => format!("{text}, last seen running at {}", time(seen_ms)),
+    }
+}

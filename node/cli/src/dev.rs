@@ -1,0 +1,543 @@
+//! `roost dev`: runs a cluster of real node processes on this host until Ctrl-C. The nodes run this same executable.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::process::ExitStatus;
+use std::time::Duration;
+
+use roost_base::config::{Token, Web};
+use roost_base::stderr;
+use roost_cluster::tls::development::SelfSigned;
+use roost_local::{Cluster, Config, Received, Texts};
+use roost_server::node::{ADMIN_SERVERS_FILE, SECRET_FILE};
+use serde::{Deserialize, Serialize};
+use tokio::io::AsyncWriteExt as _;
+
+use crate::exit_code::{Exit, Failure};
+use crate::signals::Stop;
+
+const DEFAULT_NODES: u16 = 3;
+const DEFAULT_SHARDS: u32 = 16;
+const DEFAULT_DATA_DIR: &str = ".roost";
+const DEFAULT_BASE_PORT: u16 = 7400;
+/// Records how the cluster was created. The file also shows that `roost dev` made the directory.
+const RECORD: &str = "dev.toml";
+/// Locked while a cluster runs on the directory.
+const LOCK: &str = "dev.lock";
+const TOKEN: &str = "admin.token";
+const CERTIFICATE: &str = "tls.crt";
+const KEY: &str = "tls.key";
+/// How long the nodes may take to hand over leadership and stop.
+const STOP_GRACE: Duration = Duration::from_secs(15);
+/// Delay before a dead node is started again. Without it, a node that always fails at once would use up the processor.
+const RESPAWN_PAUSE: Duration = Duration::from_secs(1);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// How many nodes [default: 3, later as before]. With more nodes than before, the new ones join the cluster.
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=i64::from(roost_local::NODES_MAX)))]
+    nodes: Option<u16>,
+    /// How many shards, a power of two; fixed when the data directory is created [default: 16].
+    #[arg(long, value_parser = parse_shards)]
+    shards: Option<u32>,
+    /// Directory for all data. The next run continues with it.
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_DATA_DIR)]
+    data_dir: PathBuf,
+    /// Delete the data of earlier runs first.
+    #[arg(long)]
+    fresh: bool,
+    /// Node k serves clients on PORT+k, peers on PORT+100+k, health and metrics on PORT+200+k, administrators on PORT+250+k,
+    /// browsers on PORT+300+k, and XMPP on PORT+400+k.
+    #[arg(long, value_name = "PORT", default_value_t = DEFAULT_BASE_PORT)]
+    base_port: u16,
+    /// Start a node again when it dies.
+    #[arg(long)]
+    respawn: bool,
+    /// Serve clients with TLS, with a certificate made for this host: tls.crt in the data directory. Other commands find
+    /// .roost/tls.crt if they run in the same directory; otherwise name the file with --ca.
+    #[arg(long)]
+    tls: bool,
+    /// Serve the chat for browsers from this directory [default: `web` beside this program, which `cargo xtask web` builds].
+    #[arg(long, value_name = "DIR")]
+    web: Option<PathBuf>,
+    /// Let the users of your app log in with tokens: the URL or the path of its JSON Web Key Set.
+    #[arg(long, value_name = "URL_OR_FILE")]
+    app_keys: Option<String>,
+    /// Let pages of this site use the nodes, such as http://127.0.0.1:8080. May be repeated.
+    #[arg(long = "origin", value_name = "URL")]
+    origins: Vec<String>,
+}
+
+/// How the cluster was created, and how many nodes it has now.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Record {
+    nodes: u16,
+    shards: u32,
+    /// The only one of `cluster.tokens`.
+    token: Token,
+}
+
+fn parse_shards(text: &str) -> Result<u32, String> {
+    match text.parse() {
+        Ok(shards) if u32::is_power_of_two(shards) && shards <= 4096 => Ok(shards),
+        _ => Err("a power of two from 1 to 4096".to_owned()),
+    }
+}
+
+pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
+    stderr::start();
+    let mut stop = Stop::listen().map_err(file_error(Path::new("signals")))?;
+    let dir = args.data_dir.as_path();
+    let _lock = claim(dir)?;
+    if args.fresh {
+        clear(dir)?;
+    }
+    let record = settle(dir, args.nodes, args.shards)?;
+    let binary = std::env::current_exe()
+        .map_err(|error| Failure::internal(format!("cannot find this executable: {error}")))?;
+    let mut config = Config::new(binary, dir)
+        .nodes(record.nodes)
+        .shards(record.shards)
+        .token(record.token.reveal())
+        .base_port(args.base_port)
+        .toml(settings(&args)?.to_string());
+    let texts = Texts::start(dir).await?;
+    config = config.texts(&texts);
+    if settle_certificate(dir, args.tls)? {
+        config = config.tls(dir.join(CERTIFICATE), dir.join(KEY));
+    }
+    let mut cluster = Cluster::prepare(config)?;
+    stderr::write_line(&format!(
+        "starting {} nodes in {} ...",
+        record.nodes,
+        dir.display()
+    ));
+    cluster.start_all()?;
+    let ready = tokio::select! {
+        ready = cluster.wait_ready() => Some(ready),
+        () = stop.wait() => None,
+    };
+    if let Some(ready) = ready {
+        ready?;
+        write_token(&dir.join(TOKEN), &cluster.admin_token()?)?;
+        let secret = fs::read(cluster.node(1).data_dir().join(SECRET_FILE))?;
+        write_new(&dir.join(SECRET_FILE), &secret, 0o600)?;
+        let admin_servers = cluster.admin_urls().join("\n");
+        write_new(
+            &dir.join(ADMIN_SERVERS_FILE),
+            admin_servers.as_bytes(),
+            0o644,
+        )?;
+        introduce(&args, &record, &cluster).map_err(file_error(Path::new("standard output")))?;
+        let tokens: Vec<PathBuf> = cluster
+            .nodes()
+            .iter()
+            .map(|node| node.admin_token_file())
+            .collect();
+        tokio::select! {
+            copied = follow_token(&tokens, dir) => copied?,
+            watched = watch(&args, &mut cluster, &mut stop) => watched?,
+            () = show(texts) => {}
+        }
+    }
+    stderr::write_line("stopping ...");
+    cluster.stop(STOP_GRACE).await?;
+    Ok(Exit::Done)
+}
+
+/// The settings of all nodes that follow from the options. Webhooks may call programs on this host.
+fn settings(args: &Args) -> Result<toml::Table, Failure> {
+    let absolute = |path: &Path| -> Result<String, Failure> {
+        let path = std::path::absolute(path).map_err(file_error(path))?;
+        Ok(path.to_string_lossy().into_owned())
+    };
+    let files = args.web.as_deref().map(absolute).transpose()?;
+    let keys = match &args.app_keys {
+        Some(file) if !file.contains("://") => absolute(Path::new(file))?,
+        url => url.clone().unwrap_or_default(),
+    };
+    let (files, origins) = (files.unwrap_or_default(), args.origins.clone());
+    Ok(toml::toml! {
+        [web]
+        files = files
+        origins = origins
+
+        [app]
+        keys = keys
+        private_hosts = ["127.0.0.1", "::1", "localhost"]
+    })
+}
+
+/// Prints the text messages and wake-ups that the nodes send to phones. Never returns.
+async fn show(mut texts: Texts) {
+    // Asynchronous, so that a stalled terminal delays neither respawns nor Ctrl-C.
+    let mut out = tokio::io::stdout();
+    loop {
+        let line = match texts.next_of_both().await {
+            Received::Text(text) => format!("text message to {}: {}", text.to, text.text),
+            Received::Wake(wake) => {
+                let why = if wake.urgent { "a call" } else { "a message" };
+                format!("{} of {} is woken for {why}", wake.token, wake.user)
+            }
+        };
+        // Without a terminal there is no reader, and the cluster still runs.
+        drop(out.write_all(format!("{line}\n").as_bytes()).await);
+        drop(out.flush().await);
+    }
+}
+
+/// Watches the nodes until the command is told to stop, or no node runs any more.
+async fn watch(args: &Args, cluster: &mut Cluster, stop: &mut Stop) -> Result<(), Failure> {
+    loop {
+        let (k, status) = tokio::select! {
+            () = stop.wait() => return Ok(()),
+            exit = cluster.next_exit() => exit?,
+        };
+        report(args, cluster, k, status);
+        if args.respawn {
+            tokio::select! {
+                () = stop.wait() => return Ok(()),
+                () = respawn(cluster, k) => {}
+            }
+        } else if !any_running(cluster) {
+            return Err(Failure::internal(
+                "no node is running any more; run `roost dev` again to continue with the same data",
+            ));
+        }
+    }
+}
+
+/// Tries to start the node until it runs.
+async fn respawn(cluster: &mut Cluster, k: u16) {
+    loop {
+        tokio::time::sleep(RESPAWN_PAUSE).await;
+        match cluster.node_mut(k).start() {
+            Ok(()) => return stderr::write_line(&format!("node-{k} is started again")),
+            Err(error) => stderr::write_line(&format!("node-{k} cannot be started again: {error}")),
+        }
+    }
+}
+
+fn any_running(cluster: &mut Cluster) -> bool {
+    let count = cluster.nodes().len() as u16;
+    (1..=count).any(|k| cluster.node_mut(k).is_running())
+}
+
+fn report(args: &Args, cluster: &Cluster, k: u16, status: ExitStatus) {
+    let log = cluster.node(k).log_file();
+    let next = if args.respawn {
+        "it will be started again"
+    } else {
+        "it is not started again (see --respawn)"
+    };
+    stderr::write_line(&format!(
+        "node-{k} has ended ({status}); {next}; its log is {}",
+        log.display()
+    ));
+}
+
+fn introduce(args: &Args, record: &Record, cluster: &Cluster) -> io::Result<()> {
+    let mut out = io::stdout().lock();
+    writeln!(
+        out,
+        "{} nodes with {} shards are ready.",
+        record.nodes, record.shards
+    )?;
+    for node in cluster.nodes() {
+        writeln!(
+            out,
+            "  {}  clients {}  health and metrics http://{}  log {}",
+            node.name(),
+            node.client_url(),
+            node.http_address(),
+            node.log_file().display(),
+        )?;
+    }
+    let urls = cluster.client_urls();
+    let first = urls.first().map(String::as_str).unwrap_or_default();
+    let is_default_dir = args.data_dir == Path::new(DEFAULT_DATA_DIR);
+    let mut admin = String::new();
+    if !is_default_dir {
+        let token = args.data_dir.join(TOKEN);
+        admin += &format!(" --admin-token {}", token.display());
+    }
+    let mut ca = String::new();
+    if args.tls {
+        ca = format!(" --ca {}", args.data_dir.join(CERTIFICATE).display());
+    }
+    let server = if args.base_port != DEFAULT_BASE_PORT {
+        format!(" --server {first}{ca}")
+    } else if is_default_dir {
+        String::new()
+    } else {
+        ca
+    };
+    if args.web.is_some() || Web::default().directory().is_some() {
+        // A browser keeps the data of each address apart.
+        let pages = cluster.nodes().iter().take(2).map(|node| node.web_url());
+        let pages: Vec<String> = pages.collect();
+        let pages = pages.join(" and ");
+        writeln!(
+            out,
+            "\nThe chat is at {pages} (the PINs appear here). Each address can be another person in the same browser."
+        )?;
+    }
+    writeln!(
+        out,
+        "\nIn another terminal, in this directory (the PINs appear here):\n\
+         \x20 roost register +4915100000001 --device phone{server}\n\
+         \x20 roost register +4915100000002 --device phone{server}\n\
+         \x20 roost send --as +4915100000001 --to +4915100000002 \"Good morning\"{server}\n\
+         \x20 roost listen --as +4915100000002 --count 1{server}\n\
+         \x20 roost status{admin}\n\
+         Ctrl-C stops the cluster; the next run continues with its data."
+    )?;
+    out.flush()
+}
+
+/// Creates the directory and locks it: only one cluster may run on it. Dropping the file releases the lock.
+fn claim(dir: &Path) -> Result<File, Failure> {
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(dir)
+        .map_err(file_error(dir))?;
+    let path = dir.join(LOCK);
+    let file = OpenOptions::new()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .open(&path)
+        .map_err(file_error(&path))?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(fs::TryLockError::WouldBlock) => Err(Failure::usage(format!(
+            "a cluster runs on {} already: stop it, or choose another --data-dir",
+            dir.display()
+        ))),
+        Err(fs::TryLockError::Error(error)) => Err(file_error(&path)(error)),
+    }
+}
+
+/// Deletes the data of earlier runs. A directory that `roost dev` did not make is left alone.
+fn clear(dir: &Path) -> Result<(), Failure> {
+    let entries = fs::read_dir(dir).map_err(file_error(dir))?;
+    let paths: Vec<PathBuf> = entries
+        .map(|entry| entry.map(|entry| entry.path()))
+        .collect::<io::Result<_>>()
+        .map_err(file_error(dir))?;
+    let others: Vec<&PathBuf> = paths.iter().filter(|path| !path.ends_with(LOCK)).collect();
+    if !others.is_empty() && !dir.join(RECORD).exists() {
+        return Err(Failure::usage(format!(
+            "{} was not made by `roost dev`, so --fresh does not delete it: choose another --data-dir",
+            dir.display()
+        )));
+    }
+    // The record is deleted last, so that after an interrupted run the directory can still be cleared.
+    let (records, rest): (Vec<&PathBuf>, Vec<&PathBuf>) =
+        others.into_iter().partition(|path| path.ends_with(RECORD));
+    for path in rest.into_iter().chain(records) {
+        let removed = if path.is_dir() {
+            fs::remove_dir_all(path)
+        } else {
+            fs::remove_file(path)
+        };
+        removed.map_err(file_error(path))?;
+    }
+    Ok(())
+}
+
+/// Reads how the cluster was created, and refuses what cannot change. A cluster may get more nodes. In an empty directory,
+/// writes the record.
+fn settle(dir: &Path, nodes: Option<u16>, shards: Option<u32>) -> Result<Record, Failure> {
+    let path = dir.join(RECORD);
+    let known: Option<Record> = match fs::read_to_string(&path) {
+        Ok(text) => Some(
+            toml::from_str(&text)
+                .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?,
+        ),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        Err(error) => return Err(file_error(&path)(error)),
+    };
+    let Some(known) = known else {
+        let record = Record {
+            nodes: nodes.unwrap_or(DEFAULT_NODES),
+            shards: shards.unwrap_or(DEFAULT_SHARDS),
+            token: Token::draw(),
+        };
+        return write_record(&path, record);
+    };
+    let refuse = |what: &str, has: u32, wanted: u32| {
+        Err(Failure::usage(format!(
+            "{} was created with {has} {what}, not {wanted}: leave out --{what}, or delete the data with --fresh",
+            dir.display()
+        )))
+    };
+    match (nodes, shards) {
+        (Some(nodes), _) if nodes < known.nodes => {
+            refuse("nodes", known.nodes.into(), nodes.into())
+        }
+        (_, Some(shards)) if shards != known.shards => refuse("shards", known.shards, shards),
+        (Some(nodes), _) if nodes > known.nodes => write_record(&path, Record { nodes, ..known }),
+        _ => Ok(known),
+    }
+}
+
+fn write_record(path: &Path, record: Record) -> Result<Record, Failure> {
+    let text = toml::to_string(&record)
+        .map_err(|error| Failure::internal(format!("cannot write {RECORD}: {error}")))?;
+    write_new(path, text.as_bytes(), 0o600)?;
+    Ok(record)
+}
+
+/// Makes the certificate for clients, unless an earlier run has made it. Without TLS, deletes it, because other commands use
+/// TLS where they find it. Returns whether there is one.
+fn settle_certificate(dir: &Path, use_tls: bool) -> Result<bool, Failure> {
+    let (certificate, key) = (dir.join(CERTIFICATE), dir.join(KEY));
+    match (use_tls, certificate.exists()) {
+        (true, false) => {
+            let made = SelfSigned::generate().map_err(|error| {
+                Failure::internal(format!("cannot make a certificate: {error}"))
+            })?;
+            write_new(&key, made.key.as_bytes(), 0o600)?;
+            write_new(&certificate, made.certificate.as_bytes(), 0o644)?;
+        }
+        (false, true) => fs::remove_file(&certificate).map_err(file_error(&certificate))?,
+        _ => {}
+    }
+    Ok(use_tls)
+}
+
+/// Copies the admin token again when a node has written a new one.
+async fn follow_token(of_nodes: &[PathBuf], dir: &Path) -> Result<(), Failure> {
+    let own = dir.join(TOKEN);
+    let written = |file: &&PathBuf| file.metadata().and_then(|file| file.modified()).ok();
+    loop {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        let newer = of_nodes.iter().find(|file| written(file) > written(&&own));
+        if let Some(token) = newer.and_then(|file| fs::read_to_string(file).ok()) {
+            write_token(&own, token.trim())?;
+        }
+    }
+}
+
+fn write_token(path: &Path, token: &str) -> Result<(), Failure> {
+    write_new(path, format!("{token}\n").as_bytes(), 0o600)
+}
+
+/// Writes a file completely or not at all. An older file is replaced.
+fn write_new(path: &Path, bytes: &[u8], mode: u32) -> Result<(), Failure> {
+    let draft = path.with_extension("draft");
+    let write = || -> io::Result<()> {
+        match fs::remove_file(&draft) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        let mut file = OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(mode)
+            .open(&draft)?;
+        file.write_all(bytes)?;
+        file.sync_all()?;
+        fs::rename(&draft, path)
+    };
+    write().map_err(file_error(path))
+}
+
+fn file_error(path: &Path) -> impl FnOnce(io::Error) -> Failure {
+    let path = path.to_owned();
+    move |error| Failure::internal(format!("{}: {error}", path.display()))
+}
+
+impl From<roost_local::Error> for Failure {
+    fn from(error: roost_local::Error) -> Self {
+        use roost_local::Error;
+        match error {
+            Error::Invalid(_) | Error::PortInUse { .. } | Error::NoFreePorts { .. } => {
+                Self::usage(error.to_string())
+            }
+            Error::Exited { ref log, .. } | Error::NotReady { ref log, .. } => {
+                let text = error.to_string();
+                let what = text.split("; the end of").next().unwrap_or(&text);
+                Self::internal(format!("{what}; {} says why", log.display()))
+            }
+            _ => Self::internal(error.to_string()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_cluster_keeps_the_size_that_it_was_created_with() {
+        let dir = tempfile::tempdir().unwrap();
+        let made = settle(dir.path(), Some(1), None).unwrap();
+        assert_eq!((made.nodes, made.shards), (1, DEFAULT_SHARDS));
+        assert_eq!(settle(dir.path(), None, None).unwrap(), made);
+        assert_eq!(settle(dir.path(), Some(1), Some(16)).unwrap(), made);
+        let more = settle(dir.path(), Some(3), None).unwrap();
+        assert_eq!(more.nodes, 3);
+        for (nodes, shards) in [(Some(1), None), (None, Some(64))] {
+            let refused = settle(dir.path(), nodes, shards).unwrap_err();
+            assert_eq!(refused.exit(), Exit::Usage);
+            assert!(refused.to_string().contains("--fresh"), "{refused}");
+        }
+    }
+
+    #[test]
+    fn fresh_deletes_only_what_is_ours() {
+        let dir = tempfile::tempdir().unwrap();
+        let _lock = claim(dir.path()).unwrap();
+        clear(dir.path()).unwrap();
+        fs::write(dir.path().join("thesis.txt"), "precious").unwrap();
+        assert_eq!(clear(dir.path()).unwrap_err().exit(), Exit::Usage);
+        settle(dir.path(), None, None).unwrap();
+        fs::create_dir(dir.path().join("node-1")).unwrap();
+        clear(dir.path()).unwrap();
+        let left: Vec<_> = fs::read_dir(dir.path()).unwrap().collect();
+        assert_eq!(left.len(), 1, "only the lock: {left:?}");
+    }
+
+    #[test]
+    fn a_certificate_stays_as_long_as_it_is_used() {
+        let dir = tempfile::tempdir().unwrap();
+        let read = || fs::read_to_string(dir.path().join(CERTIFICATE));
+        assert!(settle_certificate(dir.path(), true).unwrap());
+        let made = read().unwrap();
+        assert!(settle_certificate(dir.path(), true).unwrap());
+        assert_eq!(read().unwrap(), made);
+        assert!(!settle_certificate(dir.path(), false).unwrap());
+        assert!(read().is_err());
+    }
+
+    #[test]
+    fn one_cluster_per_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let lock = claim(dir.path()).unwrap();
+        assert_eq!(claim(dir.path()).unwrap_err().exit(), Exit::Usage);
+        drop(lock);
+        assert!(claim(dir.path()).is_ok());
+    }
+
+    #[test]
+    fn the_token_is_the_owners_alone() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(TOKEN);
+        fs::write(&path, "old").unwrap();
+        write_token(&path, "new").unwrap();
+        assert_eq!(fs::read_to_string(&path).unwrap(), "new\n");
+        assert_eq!(
+            fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+            0o600
+        );
+    }
+}

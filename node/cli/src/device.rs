@@ -1,0 +1,268 @@
+//! `roost device`: the devices of a person's own account.
+
+use std::io::{IsTerminal as _, Write as _};
+use std::str::FromStr;
+use std::time::{Duration, UNIX_EPOCH};
+
+use clap::Subcommand;
+use qrcode::QrCode;
+use qrcode::render::unicode::Dense1x2;
+use roost_base::types::UserId;
+use roost_client::wire::accounts::{AccountDevice, PushService};
+use roost_client::{Credentials, NewDevice};
+
+use crate::connection_args::{By, ServerArgs, Who, parse_device, parse_user};
+use crate::exit_code::{Exit, Failure};
+use crate::output::printable;
+
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Show the devices of your account.
+    List {
+        #[command(flatten)]
+        by: By,
+    },
+    /// Add a device: get a code on a device that you have, and enter it on the new one.
+    #[command(after_help = "\
+On a device that you have:  roost device link --as PHONE
+On the new device:          roost device link PHONE/CODE --device NAME
+
+The code is valid for 5 minutes, for one device. The new device gets the messages that are still waiting, and all later ones.")]
+    Link {
+        /// Print a code for a new device of this account. DEVICE may be left out if the account has only one device here.
+        #[arg(
+            long = "as",
+            value_name = "PHONE[/DEVICE]",
+            required_unless_present = "link",
+            conflicts_with_all = ["link", "device"]
+        )]
+        by: Option<Who>,
+        /// The code, on the new device.
+        #[arg(value_name = "PHONE/CODE", requires = "device")]
+        link: Option<Link>,
+        /// A name for the new device.
+        #[arg(long, value_name = "NAME", value_parser = parse_device, requires = "link")]
+        device: Option<String>,
+    },
+    /// Let a push service wake a device when a message waits for it. Apps call this with the token that they get from the service.
+    Push {
+        #[command(flatten)]
+        by: By,
+        /// The push service, or `off`.
+        #[arg(value_enum)]
+        service: Push,
+        /// What the service knows the device by. For a webhook, anything.
+        #[arg(value_name = "TOKEN", default_value = "", hide_default_value = true)]
+        token: String,
+    },
+    /// Give a device another name.
+    Rename {
+        #[command(flatten)]
+        by: By,
+        /// The device.
+        #[arg(value_name = "NAME", value_parser = parse_device)]
+        name: String,
+        /// Its new name.
+        #[arg(value_name = "NEW_NAME", value_parser = parse_device)]
+        new_name: String,
+    },
+    /// Remove a device that was lost or is not used any more. It gets no more messages.
+    Remove {
+        #[command(flatten)]
+        by: By,
+        /// The device.
+        #[arg(value_name = "NAME", value_parser = parse_device)]
+        name: String,
+    },
+    /// Add a device that logs in with a password, for other programs, and print the password. Such a device sends and receives,
+    /// but cannot change your account.
+    Password {
+        #[command(flatten)]
+        by: By,
+        /// A name for the new device.
+        #[arg(long, value_name = "NAME", value_parser = parse_device)]
+        device: String,
+    },
+}
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum Push {
+    /// Firebase Cloud Messaging, for Android.
+    Fcm,
+    /// Apple Push Notification service.
+    Apns,
+    /// The push service of a browser.
+    Web,
+    /// A program that the operator of the cluster runs.
+    Webhook,
+    /// The device is not woken any more.
+    Off,
+}
+
+impl From<Push> for PushService {
+    fn from(push: Push) -> Self {
+        match push {
+            Push::Fcm => Self::Fcm,
+            Push::Apns => Self::Apns,
+            Push::Web => Self::Web,
+            Push::Webhook => Self::Webhook,
+            Push::Off => Self::Unspecified,
+        }
+    }
+}
+
+/// What an existing device shows to a new one: `PHONE/CODE`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Link {
+    pub(crate) user: UserId,
+    pub(crate) code: String,
+}
+
+impl FromStr for Link {
+    type Err = String;
+
+    /// People may type the code in lower case, and with spaces or dashes.
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (user, code) = text
+            .rsplit_once('/')
+            .ok_or("a code looks like PHONE/CODE")?;
+        Ok(Self {
+            user: parse_user(user)?,
+            code: code.replace([' ', '-'], "").to_ascii_uppercase(),
+        })
+    }
+}
+
+pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
+    match args.action {
+        Action::List { by } => list(&by.who, server).await?,
+        Action::Link { by: Some(by), .. } => show_link(&by, server).await?,
+        Action::Link { link, device, .. } => {
+            let given = link.zip(device);
+            let (link, device) = given.ok_or_else(|| Failure::usage("PHONE/CODE is missing"))?;
+            join(&link, &device, server).await?;
+        }
+        Action::Push { by, service, token } => {
+            let account = server.own_account(&by.who)?;
+            account.set_push_target(service.into(), &token).await?;
+            let done = match service {
+                Push::Off => "the device is not woken any more",
+                _ => "the device is woken when a message waits for it",
+            };
+            writeln!(std::io::stdout(), "{done}")?;
+        }
+        Action::Rename { by, name, new_name } => rename(&by.who, &name, &new_name, server).await?,
+        Action::Remove { by, name } => remove(&by.who, &name, server).await?,
+        Action::Password { by, device } => {
+            let added = server.own_account(&by.who)?;
+            let added = added.add_password_device(&device).await?;
+            writeln!(std::io::stdout(), "{}", added.password)?;
+            eprintln!(
+                "this is the password of {device} (device {}): store it now, it is not shown again",
+                added.device
+            );
+        }
+    }
+    Ok(Exit::Done)
+}
+
+async fn list(who: &Who, server: &ServerArgs) -> Result<(), Failure> {
+    let list = server.own_account(who)?.list_devices().await?;
+    let mut out = std::io::stdout().lock();
+    for device in &list.devices {
+        writeln!(out, "{}", line(device))?;
+    }
+    if list.has_registration_lock {
+        writeln!(out, "The account has a registration lock.")?;
+    }
+    Ok(())
+}
+
+pub(crate) fn line(device: &AccountDevice) -> String {
+    let seen = UNIX_EPOCH + DAY * device.seen_day;
+    let seen = humantime::format_rfc3339_seconds(seen).to_string();
+    let date = seen.split('T').next().unwrap_or_default();
+    let mut line = format!("{}  last connected {date}", printable(&device.name));
+    if device.has_password {
+        line += "  with a password";
+    }
+    if device.is_caller {
+        line += "  this device";
+    }
+    line
+}
+
+async fn show_link(who: &Who, server: &ServerArgs) -> Result<(), Failure> {
+    let created = server.own_account(who)?.create_link_code().await?;
+    let link = format!("{}/{}", who.user, created.code);
+    let valid = humantime::format_duration(Duration::from_millis(created.valid_ms));
+    let mut out = std::io::stdout().lock();
+    if out.is_terminal() {
+        writeln!(out, "{}", qr(&link)?)?;
+    }
+    writeln!(out, "{link}")?;
+    let options = server.text();
+    eprintln!("within {valid}, on the new device: roost device link {link} --device NAME{options}");
+    Ok(())
+}
+
+/// A QR code in half blocks. The colours are set, because scanners need a dark code on a light ground.
+fn qr(text: &str) -> Result<String, Failure> {
+    const WHITE_ON_BLACK: &str = "\x1b[38;5;231;48;5;16m";
+    const PLAIN: &str = "\x1b[0m";
+    let code = QrCode::new(text)
+        .map_err(|error| Failure::internal(format!("cannot make a QR code: {error}")))?;
+    let image = code
+        .render::<Dense1x2>()
+        .dark_color(Dense1x2::Light)
+        .light_color(Dense1x2::Dark)
+        .build();
+    let lines = image.lines();
+    let lines = lines.map(|line| format!("{WHITE_ON_BLACK}{line}{PLAIN}"));
+    Ok(lines.collect::<Vec<String>>().join("\n"))
+}
+
+async fn join(link: &Link, device: &str, server: &ServerArgs) -> Result<(), Failure> {
+    let (dir, user) = (server.credentials_dir()?, link.user.as_str());
+    let accounts = server.accounts()?;
+    let new = NewDevice::begin(&dir, user, device)?;
+    let added = accounts.link_device(&link.code, &new).await?;
+    let (_, path) = new.finish(added.device)?;
+    let path = path.display();
+    writeln!(
+        std::io::stdout(),
+        "{device} is a device of {user} now; credentials in {path}"
+    )?;
+    Ok(())
+}
+
+async fn rename(who: &Who, name: &str, new_name: &str, server: &ServerArgs) -> Result<(), Failure> {
+    let (dir, user) = (server.credentials_dir()?, who.user.as_str());
+    let account = server.own_account(who)?;
+    account.rename_device(name, new_name).await?;
+    // The device may be this one, or have its credentials here, too.
+    if name != new_name && Credentials::path(&dir, user, name)?.exists() {
+        let mut credentials = Credentials::load(&dir, user, Some(name))?;
+        new_name.clone_into(&mut credentials.device_name);
+        credentials.save(&dir)?;
+        Credentials::remove(&dir, user, name)?;
+    }
+    writeln!(std::io::stdout(), "{name} is called {new_name} now")?;
+    Ok(())
+}
+
+async fn remove(who: &Who, name: &str, server: &ServerArgs) -> Result<(), Failure> {
+    let account = server.own_account(who)?;
+    account.remove_device(name).await?;
+    Credentials::remove(&server.credentials_dir()?, who.user.as_str(), name)?;
+    writeln!(std::io::stdout(), "removed {name}")?;
+    Ok(())
+}

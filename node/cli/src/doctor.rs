@@ -1,0 +1,359 @@
+//! `roost doctor`: checks whether a host is fit for a node, before the node starts or while it runs.
+//!
+//! Each check prints one line: ok, a warning, or a fault with what to do. The only change to the host is a scratch file in the
+//! data directory, which is removed.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::time::{Duration, Instant, SystemTime};
+
+use roost_base::config::Config;
+use roost_cluster::rocks::disk_space;
+use roost_cluster::tls::public::Expiry;
+use rustix::process::{Resource, getrlimit};
+use tokio::net::{TcpStream, lookup_host};
+use tokio::time::timeout;
+
+use crate::exit_code::{Exit, Failure};
+use crate::node::Settings;
+
+/// Number of syncs that are measured.
+const SYNCS: usize = 50;
+/// Time-out for all syncs together.
+const SYNCS_WITHIN: Duration = Duration::from_secs(30);
+/// Bytes written before each sync, about as much as a batch of messages.
+const SYNC_BYTES: usize = 4096;
+/// Highest median time of a sync that counts as good. Disks made for databases are faster, and every accepted message waits for a
+/// sync.
+const SYNC_GOOD: Duration = Duration::from_millis(10);
+/// Open files that the node needs besides those of clients, for the store and the links to other nodes.
+const FILES_MIN: u64 = 4096;
+/// Time-out of a name lookup, a connection or a request.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    #[command(flatten)]
+    settings: Settings,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Verdict {
+    Good,
+    Warning,
+    Fault,
+}
+
+#[derive(Debug)]
+struct Finding {
+    verdict: Verdict,
+    subject: &'static str,
+    text: String,
+}
+
+fn finding(verdict: Verdict, subject: &'static str, text: impl Into<String>) -> Finding {
+    Finding {
+        verdict,
+        subject,
+        text: text.into(),
+    }
+}
+
+pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
+    let config = args.settings.load()?;
+    let running = node_runs(&config).await;
+    let mut findings = vec![
+        processor(),
+        open_files(&config),
+        disk_room(&config),
+        disk_syncs(&config.data_dir),
+        clock(),
+    ];
+    findings.extend(startup(&config, SystemTime::now()).await);
+    findings.push(if running {
+        finding(Verdict::Good, "node", "runs with this config")
+    } else {
+        ports(&config)
+    });
+    findings.extend(other_nodes(&config).await);
+    let mut out = io::stdout().lock();
+    for Finding {
+        verdict,
+        subject,
+        text,
+    } in &findings
+    {
+        let verdict = match verdict {
+            Verdict::Good => "ok     ",
+            Verdict::Warning => "warning",
+            Verdict::Fault => "FAULT  ",
+        };
+        writeln!(out, "{verdict}  {subject}: {text}")?;
+    }
+    let faults = findings.iter().any(|found| found.verdict == Verdict::Fault);
+    Ok(if faults { Exit::Refused } else { Exit::Done })
+}
+
+async fn node_runs(config: &Config) -> bool {
+    let address = roost_cluster::listener::reachable(config.listen.http);
+    roost_local::get(address, "/healthz", ANSWER_WITHIN)
+        .await
+        .is_ok()
+}
+
+fn processor() -> Finding {
+    match roost_server::node::check_processor() {
+        Ok(()) => finding(
+            Verdict::Good,
+            "processor",
+            "has the instructions that Roost needs",
+        ),
+        Err(error) => finding(Verdict::Fault, "processor", error.to_string()),
+    }
+}
+
+fn open_files(config: &Config) -> Finding {
+    let wanted = config.session.sessions_max as u64 + FILES_MIN;
+    match getrlimit(Resource::Nofile).maximum {
+        Some(most) if most < FILES_MIN => finding(
+            Verdict::Fault,
+            "open files",
+            format!("at most {most}; allow {wanted} (LimitNOFILE= in systemd, ulimit -Hn)"),
+        ),
+        Some(most) if most < wanted => finding(
+            Verdict::Warning,
+            "open files",
+            format!("at most {most}, so fewer clients than session.sessions_max; allow {wanted}"),
+        ),
+        most => finding(
+            Verdict::Good,
+            "open files",
+            most.map_or_else(|| "no limit".to_owned(), |most| format!("at most {most}")),
+        ),
+    }
+}
+
+/// The data directory, or the nearest one above it that exists.
+fn existing(directory: &Path) -> &Path {
+    let mut above = directory.ancestors();
+    above.find(|path| path.is_dir()).unwrap_or(Path::new("."))
+}
+
+fn disk_room(config: &Config) -> Finding {
+    let reserve = u64::from(config.storage.disk_reserve_percent);
+    match disk_space(existing(&config.data_dir)) {
+        Ok(space) => {
+            let free = space.available_bytes.saturating_mul(100) / space.total_bytes.max(1);
+            let text = format!("{free}% of {} MiB are free", space.total_bytes >> 20);
+            match free {
+                free if free < reserve => finding(
+                    Verdict::Fault,
+                    "disk space",
+                    format!("{text}; below {reserve}% the node refuses messages: free some space"),
+                ),
+                free if free < 2 * reserve => finding(Verdict::Warning, "disk space", text),
+                _ => finding(Verdict::Good, "disk space", text),
+            }
+        }
+        Err(error) => finding(Verdict::Fault, "disk space", error.to_string()),
+    }
+}
+
+fn disk_syncs(data_dir: &Path) -> Finding {
+    let subject = "disk syncs";
+    let (done, measured) = mpsc::channel();
+    let directory = existing(data_dir).to_path_buf();
+    // A separate thread, because a disk that hangs may block it for ever.
+    std::thread::spawn(move || done.send(measure_syncs(&directory)));
+    let mut times = match measured.recv_timeout(SYNCS_WITHIN) {
+        Ok(Ok(times)) => times,
+        Err(_) => {
+            let text = format!("{SYNCS} syncs take over {SYNCS_WITHIN:?}: the disk hangs");
+            return finding(Verdict::Fault, subject, text);
+        }
+        Ok(Err(error)) => {
+            let text = format!("cannot write to {}: {error}", data_dir.display());
+            return finding(Verdict::Fault, subject, text);
+        }
+    };
+    times.sort_unstable();
+    let (median, longest) = (times[times.len() / 2], times[times.len() - 1]);
+    let text = format!("median {median:.1?}, slowest {longest:.1?}");
+    if median > SYNC_GOOD {
+        finding(
+            Verdict::Warning,
+            subject,
+            format!("{text}; every accepted message waits for a sync: use a faster disk"),
+        )
+    } else {
+        finding(Verdict::Good, subject, text)
+    }
+}
+
+/// Measures writes with a sync, like those of the write-ahead log.
+fn measure_syncs(directory: &Path) -> io::Result<Vec<Duration>> {
+    let path = Scratch(directory.join(format!(".roost-doctor-{}", std::process::id())));
+    let file = File::create_new(&path.0)?;
+    (0..SYNCS)
+        .map(|number| {
+            let begun = Instant::now();
+            file.write_all_at(&[1; SYNC_BYTES], (number * SYNC_BYTES) as u64)?;
+            file.sync_data()?;
+            Ok(begun.elapsed())
+        })
+        .collect()
+}
+
+/// A file that is removed when this value is dropped.
+struct Scratch(PathBuf);
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        // A failure is ignored: nothing can be done here, and the file's name says what it is.
+        let _ = fs::remove_file(&self.0);
+    }
+}
+
+/// Whether a time service keeps the clock right. Only the traces of the common services are known.
+fn clock() -> Finding {
+    let traces = [
+        "/run/systemd/timesync/synchronized",
+        "/run/chrony",
+        "/var/lib/ntpsec",
+        "/var/lib/ntp",
+    ];
+    if traces.iter().any(|trace| Path::new(trace).exists()) {
+        finding(Verdict::Good, "clock", "a time service was found")
+    } else {
+        finding(
+            Verdict::Warning,
+            "clock",
+            "no time service found; without one, on this host or its hypervisor, clocks drift apart",
+        )
+    }
+}
+
+fn ports(config: &Config) -> Finding {
+    match roost_server::node::check_ports(config) {
+        Ok(()) => finding(Verdict::Good, "ports", "all are free"),
+        Err(error) => finding(Verdict::Fault, "ports", format!("{error:#}")),
+    }
+}
+
+/// Runs the node's own startup checks, then checks the certificate's expiry.
+async fn startup(config: &Config, now: SystemTime) -> Vec<Finding> {
+    let resources = match roost_server::node::preflight(config).await {
+        Ok(resources) => resources,
+        Err(error) => return vec![finding(Verdict::Fault, "startup", format!("{error:#}"))],
+    };
+    let usable = "the configured certificate, keys and secrets can be loaded";
+    let expiry = resources.certificate.map(|certificate| {
+        let (verdict, text) = match certificate.check_expiry(now) {
+            Ok(()) => (Verdict::Good, "does not expire soon".to_owned()),
+            Err(soon @ Expiry::Soon(_)) => (Verdict::Warning, soon.to_string()),
+            Err(expired @ Expiry::Expired(_)) => (Verdict::Fault, expired.to_string()),
+        };
+        finding(verdict, "certificate", text)
+    });
+    let usable = finding(Verdict::Good, "startup", usable);
+    [usable].into_iter().chain(expiry).collect()
+}
+
+/// Checks the other initial nodes. A name that cannot be resolved is a fault: the cluster cannot be created. A node that does not
+/// listen is only a warning: it may not have started yet.
+async fn other_nodes(config: &Config) -> Vec<Finding> {
+    let own = config.advertised_peer();
+    let others = config
+        .cluster
+        .initial_nodes
+        .iter()
+        .filter(|node| **node != own);
+    let found = others.map(async |node| {
+        let subject = "cluster.initial_nodes";
+        match timeout(ANSWER_WITHIN, lookup_host(node)).await {
+            Ok(Ok(_)) => {}
+            Ok(Err(error)) => return finding(Verdict::Fault, subject, format!("{node}: {error}")),
+            Err(_) => {
+                return finding(
+                    Verdict::Fault,
+                    subject,
+                    format!("{node}: the name server does not answer"),
+                );
+            }
+        }
+        match timeout(ANSWER_WITHIN, TcpStream::connect(node)).await {
+            Ok(Ok(_)) => finding(Verdict::Good, subject, format!("{node} listens")),
+            Ok(Err(error)) => finding(
+                Verdict::Warning,
+                subject,
+                format!("{node}: {error}; has the node been started?"),
+            ),
+            Err(_) => finding(
+                Verdict::Warning,
+                subject,
+                format!("{node} does not answer; check for a firewall"),
+            ),
+        }
+    });
+    futures::future::join_all(found).await
+}
+
+#[cfg(test)]
+mod tests {
+    use roost_cluster::tls::development::SelfSigned;
+
+    use super::*;
+
+    async fn faults(config: &Config, now: SystemTime) -> String {
+        let findings = startup(config, now).await.into_iter();
+        let faults = findings.filter(|found| found.verdict == Verdict::Fault);
+        faults.map(|found| found.text).collect()
+    }
+
+    #[tokio::test]
+    async fn unusable_and_expired_certificates_are_faults() -> anyhow::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let mut config = Config::default();
+        config.tls.certificate = directory.path().join("tls.crt");
+        config.tls.key = directory.path().join("tls.key");
+        let made = SelfSigned::generate()?;
+        fs::write(&config.tls.certificate, made.certificate)?;
+        fs::write(&config.tls.key, made.key)?;
+        let now = SystemTime::now();
+        assert_eq!(faults(&config, now).await, "");
+
+        let far_future = now + Duration::from_secs(5_000 * 365 * 86_400);
+        assert!(faults(&config, far_future).await.contains("expired at"));
+
+        fs::write(&config.tls.key, SelfSigned::generate()?.key)?;
+        assert!(
+            faults(&config, now)
+                .await
+                .contains("cannot use the certificate")
+        );
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn a_missing_key_file_is_a_fault() {
+        let mut config = Config::default();
+        config.push.web_key_file = "/nonexistent/key.pem".into();
+        let faults = faults(&config, SystemTime::now()).await;
+        assert!(faults.contains("/nonexistent/key.pem"), "{faults}");
+    }
+
+    #[tokio::test]
+    async fn every_port_of_the_node_is_checked() -> io::Result<()> {
+        let taken = std::net::TcpListener::bind("127.0.0.1:0")?;
+        let mut config = Config::default();
+        config.listen.client.set_port(0);
+        config.listen.web = taken.local_addr()?;
+        let found = ports(&config);
+        assert_eq!(found.verdict, Verdict::Fault);
+        assert!(found.text.contains("listen.web"), "{found:?}");
+        Ok(())
+    }
+}

@@ -1,0 +1,188 @@
+//! Exit codes, and the exit code and message of each error.
+
+use std::time::Duration;
+use std::{fmt, io};
+
+use roost_admin_client::AdminError;
+use roost_client::{Code, CredentialsError, Error, Refusal, Trouble};
+
+pub(crate) const HELP: &str = "\
+Exit codes:
+  0   done
+  1   refused permanently (the message says why)
+  2   internal error
+  4   time-out, or too many requests: try again later. Unanswered messages may have been accepted: use the same id
+  64  wrong usage or configuration
+  69  no server answers, or the shard has no majority
+  77  wrong or missing credentials, PIN or admin token";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Exit {
+    Done,
+    Refused,
+    Internal,
+    TimedOut,
+    Usage,
+    Unavailable,
+    Credentials,
+}
+
+impl Exit {
+    pub(crate) fn code(self) -> u8 {
+        match self {
+            Self::Done => 0,
+            Self::Refused => 1,
+            Self::Internal => 2,
+            Self::TimedOut => 4,
+            Self::Usage => 64,
+            Self::Unavailable => 69,
+            Self::Credentials => 77,
+        }
+    }
+
+    fn of(refusal: &Refusal) -> Self {
+        match refusal.code {
+            Code::Unauthenticated
+            | Code::RegisteredElsewhere
+            | Code::Forbidden
+            | Code::WrongPin
+            | Code::PinExpired
+            | Code::Locked => Self::Credentials,
+            Code::Unavailable => Self::Unavailable,
+            Code::Internal => Self::Internal,
+            _ if refusal.retryable => Self::TimedOut,
+            _ => Self::Refused,
+        }
+    }
+}
+
+/// Why a command failed: one line for people, one exit code for scripts.
+#[derive(Debug)]
+pub(crate) struct Failure {
+    exit: Exit,
+    message: String,
+}
+
+impl Failure {
+    pub(crate) fn new(exit: Exit, message: impl Into<String>) -> Self {
+        Self {
+            exit,
+            message: message.into(),
+        }
+    }
+
+    pub(crate) fn internal(message: impl Into<String>) -> Self {
+        Self::new(Exit::Internal, message)
+    }
+
+    pub(crate) fn usage(message: impl Into<String>) -> Self {
+        Self::new(Exit::Usage, message)
+    }
+
+    /// A time-out. `trouble` is what the client has last heard: it decides whether the servers are to blame.
+    pub(crate) fn timed_out(what: &str, trouble: Option<&Trouble>) -> Self {
+        let no_majority = |refusal: &Refusal| refusal.code == Code::Unavailable;
+        match trouble {
+            None => Self::new(Exit::TimedOut, what),
+            Some(Trouble::Refused(refusal)) if !no_majority(refusal) => {
+                Self::new(Exit::TimedOut, format!("{what} ({refusal})"))
+            }
+            Some(Trouble::Refused(refusal)) => Self::new(
+                Exit::Unavailable,
+                format!("{what}: the shard has no majority ({refusal}); see `roost status`"),
+            ),
+            Some(Trouble::Disconnected(why)) => Self::new(
+                Exit::Unavailable,
+                format!("{what}: no server answers ({why}); check --server, or start `roost dev`"),
+            ),
+        }
+    }
+
+    pub(crate) fn exit(&self) -> Exit {
+        self.exit
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Always one line, even if a server's message has several.
+        for (i, line) in self.message.lines().enumerate() {
+            if i > 0 {
+                f.write_str(" ")?;
+            }
+            f.write_str(line.trim())?;
+        }
+        Ok(())
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        let exit = match &error {
+            Error::Unauthenticated(_) => Exit::Credentials,
+            Error::Refused(refusal) => return refusal.clone().into(),
+            Error::Displaced => Exit::Refused,
+            Error::Ended(refusal) => Exit::of(refusal),
+            Error::Unreachable(_) => Exit::Unavailable,
+            Error::Invalid(_) => Exit::Usage,
+            _ => Exit::Internal,
+        };
+        Self::new(exit, error.to_string())
+    }
+}
+
+impl From<Refusal> for Failure {
+    fn from(refusal: Refusal) -> Self {
+        let mut message = refusal.to_string();
+        if refusal.code == Code::Unavailable {
+            message += "; check --server, or start `roost dev`";
+        }
+        // Shorter pauses are for programs.
+        let pause = refusal.retry_after.map_or(0, |pause| pause.as_secs());
+        if pause > 0 {
+            let pause = humantime::format_duration(Duration::from_secs(pause));
+            message += &format!("; try again in {pause}");
+        }
+        Self::new(Exit::of(&refusal), message)
+    }
+}
+
+impl From<AdminError> for Failure {
+    fn from(error: AdminError) -> Self {
+        let exit = match &error {
+            AdminError::Unauthenticated(_) => Exit::Credentials,
+            AdminError::Refused(_) => Exit::Refused,
+            AdminError::Unavailable(refusal) if refusal.code == Code::Unavailable => {
+                Exit::Unavailable
+            }
+            // The server is overloaded. The client has tried again until its time-out.
+            AdminError::Unavailable(_) => Exit::TimedOut,
+            AdminError::Invalid(_) => Exit::Usage,
+            _ => Exit::Internal,
+        };
+        let hint = match exit {
+            Exit::Credentials => "; check --admin-token",
+            Exit::Unavailable => "; check --server, or start `roost dev`",
+            _ => "",
+        };
+        Self::new(exit, format!("{error}{hint}"))
+    }
+}
+
+impl From<CredentialsError> for Failure {
+    fn from(error: CredentialsError) -> Self {
+        let exit = match &error {
+            CredentialsError::Name(_)
+            | CredentialsError::Ambiguous { .. }
+            | CredentialsError::Exists(_) => Exit::Usage,
+            _ => Exit::Credentials,
+        };
+        Self::new(exit, error.to_string())
+    }
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        Self::internal(format!("cannot write the output: {error}"))
+    }
+}

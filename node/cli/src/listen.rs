@@ -1,0 +1,272 @@
+//! `roost listen`: prints the user's queue, one line per entry. Only entries that are printed and flushed are acknowledged.
+
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use futures::future::FutureExt as _;
+use futures::stream::{FuturesUnordered, StreamExt as _};
+use roost_client::wire::v1::Envelope;
+use roost_client::{
+    AttachOptions, Client, Cursor, Entries, Error, File, Incoming, Lagged, Receipt, Source,
+    Trouble, file_of,
+};
+use tokio::time::{Instant, sleep_until, timeout};
+
+use crate::connection_args::{ServerArgs, Who, parse_duration};
+use crate::exit_code::{Exit, Failure};
+use crate::output;
+use crate::signals::Stop;
+
+/// Maximum number of entries that are printed before they are flushed and acknowledged.
+const BATCH_MAX: usize = 256;
+/// How long to wait for the last acknowledgement and read marks.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+/// A window larger than any server grants, so that the server's own maximum applies. Without acknowledgements, no entries beyond
+/// the window arrive.
+const PEEK_ENTRIES_MAX: u32 = 65_536;
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Without --count it runs until Ctrl-C or the timeout. Both are success, unless no server could be reached. With --count,
+the exit code is 4 if fewer messages arrived in time. Messages that another device of the user has sent are printed, too,
+but do not count. Expired ranges and news about the account are reported on standard error. With --no-ack, only as many
+messages arrive as the server sends without acknowledgement: 1,024 messages or 4 MiB by default.")]
+pub(crate) struct Args {
+    /// The user. DEVICE may be left out if the account has only one device here. A newer listener displaces an older one.
+    #[arg(long = "as", value_name = "PHONE[/DEVICE]")]
+    receiver: Who,
+    /// End after this many messages.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    count: Option<u64>,
+    /// End after this time, for the whole run [default: none].
+    #[arg(long, value_parser = parse_duration)]
+    timeout: Option<Duration>,
+    /// Do not acknowledge. The same messages are sent again the next time.
+    #[arg(long)]
+    no_ack: bool,
+    /// Save the files of messages in this directory. A message is acknowledged when its file is there.
+    #[arg(long, value_name = "DIR", conflicts_with = "no_ack")]
+    save: Option<PathBuf>,
+    /// Mark what is printed as read.
+    #[arg(long, conflicts_with = "no_ack")]
+    read: bool,
+    /// Also print the status of messages that this user has sent.
+    #[arg(long)]
+    receipts: bool,
+    /// One JSON object per entry: seq, id, from, device, kind, body or body_base64, sent_at_ms, `to` if another device of
+    /// this user has sent the message, and `group` if it was sent to one; per receipt: receipt, peer, incarnation, up_to_seq, exactly, lost.
+    /// If an entry has a `place`, that is its number for `roost send --reply` and the like, otherwise its `seq`.
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Default)]
+struct Printed {
+    messages: u64,
+    /// All entries up to here are printed and may be acknowledged.
+    up_to: Option<Cursor>,
+    /// The last message of each sender or group in this batch.
+    sources: Vec<(Source, Cursor)>,
+    /// The files of this batch, with their senders.
+    files: Vec<(String, File)>,
+}
+
+pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
+    let deadline = args.timeout.map(|timeout| Instant::now() + timeout);
+    let mut stop = Stop::listen()?;
+    let mut attach = AttachOptions::default();
+    if args.no_ack {
+        attach.window_entries = PEEK_ENTRIES_MAX;
+    }
+    let mut options = server.client(&args.receiver)?.attach(attach);
+    options.watch = args.receipts;
+    let client = Client::connect(options)?;
+    let (mut entries, mut receipts) = (client.entries(), client.receipts());
+    let mut reads = FuturesUnordered::new();
+    let mut printed = Printed::default();
+    let mut late = false;
+    while args.count.is_none_or(|count| printed.messages < count) {
+        tokio::select! {
+            biased;
+            () = stop.wait() => break,
+            () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
+                late = true;
+                break;
+            }
+            Some(incoming) = entries.next() => {
+                batch(&args, &mut entries, incoming, &mut printed)?;
+                let files = std::mem::take(&mut printed.files);
+                if let Some(directory) = &args.save {
+                    tokio::select! {
+                        saved = save(&args, server, directory, files) => saved?,
+                        // The messages are not acknowledged, and come again.
+                        () = stop.wait() => return Ok(Exit::Done),
+                    }
+                }
+                if let Some(cursor) = printed.up_to.filter(|_| !args.no_ack) {
+                    client.ack(cursor);
+                }
+                for (from, cursor) in printed.sources.drain(..).filter(|_| args.read) {
+                    reads.push(client.mark_read(from, cursor));
+                }
+            }
+            Some(marked) = reads.next(), if !reads.is_empty() => marked.map(drop)?,
+            Some(receipt) = receipts.next(), if args.receipts => print_receipt(&args, &client, receipt)?,
+            error = client.ended() => return Err(error.into()),
+        }
+    }
+    let flush = async {
+        if let Some(cursor) = printed.up_to.filter(|_| !args.no_ack) {
+            client.acked(cursor).await?;
+        }
+        while let Some(marked) = reads.next().await {
+            marked?;
+        }
+        Ok::<(), Error>(())
+    };
+    match timeout(FLUSH_TIMEOUT, flush).await {
+        Ok(flushed) => flushed?,
+        Err(_) => {
+            let what = "the printed messages are not acknowledged and will be sent again";
+            return Err(Failure::timed_out(what, client.trouble().as_ref()));
+        }
+    }
+    drop(reads);
+    let trouble = client.trouble();
+    client.close().await;
+    finish(&args, late, printed.messages, trouble)
+}
+
+/// Saves files. One that is no longer there is only reported.
+async fn save(
+    args: &Args,
+    server: &ServerArgs,
+    directory: &Path,
+    files: Vec<(String, File)>,
+) -> Result<(), Failure> {
+    for (from, file) in files {
+        let account = server.own_account(&args.receiver)?;
+        let shown = output::Progress::new("downloaded");
+        let saving = account.download(&from, &file, directory, |done, all| shown.show(done, all));
+        match saving.await {
+            Ok(path) => eprintln!("saved {}", output::printable(&path.to_string_lossy())),
+            // The next attempt would get the same answer.
+            Err(Error::Refused(refusal)) if !refusal.retryable => {
+                let name = output::printable(&file.name);
+                eprintln!("{name} is not saved: {refusal}");
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(())
+}
+
+fn finish(
+    args: &Args,
+    late: bool,
+    messages: u64,
+    trouble: Option<Trouble>,
+) -> Result<Exit, Failure> {
+    let disconnected = matches!(trouble, Some(Trouble::Disconnected(_)));
+    match args.count {
+        Some(count) if late => {
+            let what = format!("only {messages} of {count} messages arrived in time");
+            Err(Failure::timed_out(&what, trouble.as_ref()))
+        }
+        None if late && disconnected => Err(Failure::timed_out("cannot listen", trouble.as_ref())),
+        _ => Ok(Exit::Done),
+    }
+}
+
+/// Prints `first` and the entries that have already arrived, and flushes them. `printed` then says what may be acknowledged.
+fn batch(
+    args: &Args,
+    entries: &mut Entries,
+    first: Incoming,
+    printed: &mut Printed,
+) -> std::io::Result<()> {
+    let mut out = std::io::BufWriter::new(std::io::stdout().lock());
+    let mut next = Some(first);
+    for _ in 0..BATCH_MAX {
+        let Some(incoming) = next.take() else {
+            break;
+        };
+        printed.print(args, &incoming, &mut out)?;
+        if args.count.is_some_and(|count| printed.messages >= count) {
+            break;
+        }
+        next = entries.next().now_or_never().flatten();
+    }
+    if let Some(incoming) = next {
+        // This entry was already taken out of the stream, so it must be printed, even beyond the bound.
+        printed.print(args, &incoming, &mut out)?;
+    }
+    out.flush()
+}
+
+impl Printed {
+    fn print(
+        &mut self,
+        args: &Args,
+        incoming: &Incoming,
+        out: &mut impl std::io::Write,
+    ) -> std::io::Result<()> {
+        let cursor = incoming.cursor();
+        match incoming {
+            Incoming::Delivery(delivery) => {
+                writeln!(out, "{}", output::delivery(delivery, args.json))?;
+                self.messages += 1;
+                self.note_file(&delivery.envelope);
+                let source = Source::from(&delivery.envelope);
+                self.sources
+                    .retain(|(known, _)| known.name() != source.name());
+                self.sources.push((source, cursor));
+            }
+            Incoming::Copy(copy) => {
+                writeln!(out, "{}", output::delivery(copy, args.json))?;
+                self.note_file(&copy.envelope);
+            }
+            Incoming::Notice(notice) => eprintln!("{}", output::notice(notice)),
+            Incoming::Skipped { own: true, .. } => {}
+            Incoming::Skipped { first, .. } => {
+                eprintln!("{}", output::skipped(*first, cursor));
+            }
+            Incoming::Missing { first, .. } => {
+                eprintln!(
+                    "{}",
+                    output::range("acknowledged by another session", *first, cursor)
+                );
+            }
+        }
+        self.up_to = Some(cursor);
+        Ok(())
+    }
+
+    fn note_file(&mut self, envelope: &Envelope) {
+        let file = file_of(envelope);
+        self.files
+            .extend(file.map(|file| (envelope.from.clone(), file)));
+    }
+}
+
+fn print_receipt(
+    args: &Args,
+    client: &Client,
+    receipt: Result<Receipt, Lagged>,
+) -> std::io::Result<()> {
+    let receipt = match receipt {
+        Ok(receipt) => receipt,
+        Err(lagged) => {
+            eprintln!("receipts: {lagged}");
+            return Ok(());
+        }
+    };
+    let mut out = std::io::stdout().lock();
+    writeln!(out, "{}", output::receipt(&receipt, args.json))?;
+    out.flush()?;
+    if !args.no_ack {
+        client.ack_receipts(receipt.revision);
+    }
+    Ok(())
+}

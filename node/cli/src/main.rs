@@ -1,0 +1,247 @@
+//! The command line. Each command has a file of its own, which turns the arguments into calls of the client library, of
+//! `roost-local`, or of the node itself, and the outcome into lines and an exit code.
+//!
+//! Results go to standard output, everything else to standard error. An error is one line that says what to do.
+
+mod account;
+mod backup;
+mod block;
+mod bucket;
+mod chat;
+mod completions;
+mod connection_args;
+mod contact;
+mod dev;
+mod device;
+mod doctor;
+mod exit_code;
+mod group;
+mod listen;
+mod node;
+mod node_admin;
+mod output;
+mod register;
+mod registration_lock;
+mod send;
+mod service_account;
+mod shard;
+mod signals;
+mod status;
+mod stdin;
+mod token;
+mod top;
+mod unregister;
+mod upgrade;
+mod version;
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+use clap::error::ErrorKind;
+use clap::parser::ValueSource;
+use clap::{CommandFactory, FromArgMatches as _, Parser, Subcommand};
+use exit_code::{Exit, Failure};
+
+/// RocksDB uses this allocator too. It reuses the most recently freed memory, which is still cached.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
+/// A distributed message router that loses nothing.
+#[derive(Debug, Parser)]
+#[command(
+    name = "roost",
+    version = version::text(),
+    after_help = exit_code::HELP,
+    disable_help_subcommand = true,
+    propagate_version = false
+)]
+struct Cli {
+    #[command(flatten)]
+    server: connection_args::ServerArgs,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Run one node of a cluster; or list, drain and remove the nodes of a running one, which needs the admin token.
+    Node(node::Args),
+    /// Check whether this host is fit for a node, before the node starts or while it runs.
+    Doctor(doctor::Args),
+    /// Run a local cluster of real node processes until Ctrl-C.
+    Dev(dev::Args),
+    /// Add, list, suspend, export and remove accounts and devices; needs the admin token.
+    Account(account::Args),
+    /// Sign up with a phone number, and make this a device of its account.
+    Register(register::Args),
+    /// Send one message, or one per line of standard input.
+    Send(send::Args),
+    /// Receive messages, one line each.
+    Listen(listen::Args),
+    /// Talk to one person.
+    Chat(chat::Args),
+    /// List, add, rename and remove the devices of your account.
+    Device(device::Args),
+    /// List, add and remove your contacts, and decide who sees when you are online.
+    Contact(contact::Args),
+    /// Show or change the name and the picture that other people see.
+    Profile(contact::ProfileArgs),
+    /// Create groups, show and change them. `roost send --to GROUP` writes to a group.
+    Group(group::Args),
+    /// Block a user, or list the blocked users.
+    Block(block::Args),
+    /// Accept messages of a blocked user again.
+    Unblock(block::UnblockArgs),
+    /// Protect your phone number with a code that `roost register` asks for, besides the PIN.
+    Lock(registration_lock::Args),
+    /// Delete your account.
+    Unregister(unregister::Args),
+    /// Recover shards that have lost most replicas, and pause moves of replicas; needs the admin token.
+    Shard(shard::Args),
+    /// Show nodes, shards and queues; needs the admin token.
+    Status(status::Args),
+    /// Watch the running cluster; needs the admin token.
+    Top(top::Args),
+    /// Show where an upgrade stands, or finish it; needs the admin token.
+    Upgrade(upgrade::Args),
+    /// Write an encrypted backup of the running cluster to a repository, which needs the admin
+    /// token; or create, list, verify or prune a repository.
+    Backup(backup::Args),
+    /// Write an empty data directory from a backup, as the first node of a new cluster.
+    Restore(backup::RestoreArgs),
+    /// List or delete the files that old clusters have left in the bucket for files.
+    Bucket(bucket::Args),
+    /// Change the admin token.
+    AdminToken(token::AdminTokenArgs),
+    /// Print a new secret: for `cluster.tokens`, which the nodes of a cluster share, or as the key of backups.
+    Token,
+    /// Print a script that completes `roost` commands in a shell.
+    Completions(completions::Args),
+}
+
+impl Command {
+    /// Whether the command uses nodes' ports for administration, and not those for clients.
+    fn is_administrative(&self) -> bool {
+        match self {
+            Self::Account(_) | Self::Shard(_) | Self::Status(_) | Self::Top(_) => true,
+            Self::Upgrade(_) | Self::Backup(_) | Self::Bucket(_) | Self::AdminToken(_) => true,
+            Self::Node(args) => args.action.is_some(),
+            _ => false,
+        }
+    }
+}
+
+/// Runs the command that the process was started with.
+fn main() -> ExitCode {
+    let cli = match parse(std::env::args_os()) {
+        Ok(cli) => cli,
+        Err(error) => return usage(&error),
+    };
+    let result = run(cli);
+    if let Err(failure) = &result {
+        roost_base::stderr::write_line(&format!("roost: {failure}"));
+    }
+    roost_base::stderr::flush();
+    ExitCode::from(match result {
+        Ok(exit) => exit.code(),
+        Err(failure) => failure.exit().code(),
+    })
+}
+
+/// Parses the command line. Commands for administrators use other ports than clients, so they ignore `ROOST_SERVER`.
+fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
+    let mut matches = Cli::command().try_get_matches_from(words)?;
+    let is_given = matches.value_source("server") == Some(ValueSource::CommandLine);
+    let mut cli = Cli::from_arg_matches_mut(&mut matches)?;
+    if cli.command.is_administrative() && !is_given {
+        cli.server.server.clear();
+    }
+    Ok(cli)
+}
+
+fn run(cli: Cli) -> Result<Exit, Failure> {
+    let server = cli.server;
+    if let Command::Completions(args) = cli.command {
+        return completions::run(&args, &mut Cli::command());
+    }
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(worker_threads())
+        .enable_all()
+        .build()
+        .map_err(|error| Failure::internal(format!("cannot start threads: {error}")))?;
+    let result = runtime.block_on(async {
+        match cli.command {
+            Command::Node(node::Args {
+                action: Some(action),
+                ..
+            }) => node_admin::run(action, &server).await,
+            Command::Node(args) => node::run(args).await,
+            Command::Doctor(args) => doctor::run(args).await,
+            Command::Dev(args) => dev::run(args).await,
+            Command::Account(args) => account::run(args, &server).await,
+            Command::Send(args) => send::run(args, &server).await,
+            Command::Listen(args) => listen::run(args, &server).await,
+            Command::Chat(args) => chat::run(args, &server).await,
+            Command::Register(args) => register::run(args, &server).await,
+            Command::Device(args) => device::run(args, &server).await,
+            Command::Contact(args) => contact::run(args, &server).await,
+            Command::Profile(args) => contact::profile(args, &server).await,
+            Command::Group(args) => group::run(args, &server).await,
+            Command::Block(args) => block::run(args, &server).await,
+            Command::Unblock(args) => block::unblock(args, &server).await,
+            Command::Lock(args) => registration_lock::run(args, &server).await,
+            Command::Unregister(args) => unregister::run(args, &server).await,
+            Command::Shard(args) => shard::run(args, &server).await,
+            Command::Status(args) => status::run(args, &server).await,
+            Command::Top(args) => top::run(args, &server).await,
+            Command::Upgrade(args) => upgrade::run(args, &server).await,
+            Command::Backup(args) => backup::run(args, &server).await,
+            Command::Restore(args) => backup::restore(args).await,
+            Command::Bucket(args) => bucket::run(args, &server).await,
+            Command::AdminToken(args) => token::change(args, &server).await,
+            Command::Token => token::run(),
+            Command::Completions(_) => Ok(Exit::Done),
+        }
+    });
+    // Does not wait for a blocked read of standard input whose line is no longer needed.
+    runtime.shutdown_background();
+    result
+}
+
+/// Two workers per processor, at least 4. A worker that waits for the store or for a processor must not delay the heartbeats.
+fn worker_threads() -> usize {
+    const WORKERS_MIN: usize = 4;
+    std::thread::available_parallelism()
+        .map_or(WORKERS_MIN, |cores| WORKERS_MIN.max(2 * cores.get()))
+}
+
+/// Prints help or the version if the user asked for them or gave no command. Everything else is a usage error of one line.
+fn usage(error: &clap::Error) -> ExitCode {
+    if error.use_stderr() && error.kind() != ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
+        eprintln!("roost: {}", Failure::usage(complaint(error)));
+    } else {
+        // If printing fails, there is no way left to report it.
+        let _ = error.print();
+    }
+    if error.use_stderr() {
+        ExitCode::from(Exit::Usage.code())
+    } else {
+        ExitCode::SUCCESS
+    }
+}
+
+/// The parser's message without the usage text, which is in the help.
+fn complaint(error: &clap::Error) -> String {
+    let text = error.render().to_string();
+    let paragraphs = text.trim_start_matches("error: ").split("\n\n");
+    let told: Vec<&str> = paragraphs
+        .map(str::trim)
+        .take_while(|paragraph| {
+            !paragraph.starts_with("Usage:") && !paragraph.starts_with("For more information")
+        })
+        .collect();
+    format!("{}; see --help", told.join("; "))
+}
+
+#[cfg(test)]
+mod tests;

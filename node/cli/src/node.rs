@@ -1,0 +1,97 @@
+//! `roost node`: one node of a cluster, in this process.
+
+use std::env;
+use std::io::{self, ErrorKind, Write as _};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use roost_base::config;
+use roost_base::config::Config;
+use roost_server::node;
+use roost_server::node::Ended;
+
+use crate::exit_code::{Exit, Failure};
+
+#[derive(Debug, clap::Args)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    after_help = "\
+Settings come from the defaults, the file, variables like ROOST_RAFT__ELECTION_MS=500, and --set; later ones win. An
+unknown setting is an error in each of these places. SIGTERM and Ctrl-C drain the node and stop it. SIGHUP reads the
+file again, for limits, rates and log.filter."
+)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    pub(crate) action: Option<crate::node_admin::Action>,
+    #[command(flatten)]
+    settings: Settings,
+    /// Print all settings with their values, including the cluster's tokens, and exit.
+    #[arg(long)]
+    dump_config: bool,
+}
+
+/// Where a node's config comes from.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Settings {
+    /// The node's settings, as TOML.
+    #[arg(long, value_name = "FILE", env = "ROOST_CONFIG")]
+    config: Option<PathBuf>,
+    /// One setting, for example raft.election_ms=500. It overrides the file and the environment. May be repeated.
+    #[arg(long, value_name = "KEY=VALUE")]
+    set: Vec<String>,
+}
+
+impl Settings {
+    pub(crate) fn load(&self) -> Result<Config, config::Error> {
+        Config::load(self.config.as_deref(), environment(), self.set.clone())
+    }
+
+    fn load_again(&self, running: &Config) -> Result<Config, config::Error> {
+        running.load_again(self.config.as_deref(), environment(), self.set.clone())
+    }
+}
+
+fn environment() -> impl Iterator<Item = (String, String)> {
+    // Invalid UTF-8 in a variable is replaced, not skipped, so that the config check finds and refuses it.
+    env::vars_os().map(|(name, value)| {
+        let text = |os: std::ffi::OsString| os.to_string_lossy().into_owned();
+        (text(name), text(value))
+    })
+}
+
+pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
+    let config = args.settings.load()?;
+    if args.dump_config {
+        write!(std::io::stdout(), "{}", config.dump())?;
+        return Ok(Exit::Done);
+    }
+    let load = move |running: &Config| args.settings.load_again(running);
+    match node::run(config, crate::version::PROGRAM, Arc::new(load)).await {
+        Ok(Ended::Stopped) => Ok(Exit::Done),
+        Ok(Ended::Failed) => Err(Failure::internal(
+            "the node had to stop; its log says why, and what to check before it starts again",
+        )),
+        Err(error) => Err(Failure::new(exit(&error), format!("{error:#}"))),
+    }
+}
+
+/// An address on which the node cannot listen is an error of the config, and so are settings that its cluster does not have.
+fn exit(error: &anyhow::Error) -> Exit {
+    let refused = [ErrorKind::AddrInUse, ErrorKind::AddrNotAvailable];
+    let kinds = error.chain().filter_map(|cause| cause.downcast_ref());
+    if kinds
+        .map(io::Error::kind)
+        .any(|kind| refused.contains(&kind))
+        || error.is::<config::Error>()
+    {
+        Exit::Usage
+    } else {
+        Exit::Internal
+    }
+}
+
+impl From<config::Error> for Failure {
+    fn from(error: config::Error) -> Self {
+        Self::usage(error.to_string())
+    }
+}

@@ -1,0 +1,257 @@
+//! `roost node list`, `drain`, `resume` and `remove`: the administrator's commands for the nodes of a running cluster.
+
+use std::io::Write as _;
+use std::time::Duration;
+
+use clap::Subcommand;
+use roost_admin_client::{Admin, AdminError};
+use roost_base::types::ShardId;
+use roost_proto::admin::{Node, ShardLoss, StatusResponse};
+use roost_proto::storage::Standing;
+use serde_json::json;
+
+use crate::connection_args::{AdminArgs, ServerArgs};
+use crate::exit_code::{Exit, Failure};
+
+/// Interval between two looks at a node that leaves.
+const LOOK: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Action {
+    /// Show the nodes: what they are used for, their replicas and leaderships, and the moves that lead to them.
+    List {
+        /// One JSON object per line: name, id, address, zone, state, ready, replicas, leaders, arriving, obstacle, waits_for.
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
+    /// Before maintenance: let other nodes lead the node's shards. The node keeps its replicas and goes on serving its clients.
+    Drain(NodeArgs),
+    /// After maintenance: let the node lead shards again. Also keeps a node that was about to leave.
+    Resume(NodeArgs),
+    /// Move the node's replicas to other nodes, and remove it from the cluster. The command waits for the end; if it is
+    /// interrupted, the removal goes on.
+    Remove {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// The node's disk will never return. Its replicas are created again from the others, and the disk is refused for ever.
+        #[arg(long)]
+        lost: bool,
+        /// Change nothing, and show what each shard would lose with the disk.
+        #[arg(long, requires = "lost")]
+        dry_run: bool,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct NodeArgs {
+    /// The node's name, or its id if several nodes have the name.
+    #[arg(value_name = "NAME")]
+    name: String,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+pub(crate) async fn run(action: Action, server: &ServerArgs) -> Result<Exit, Failure> {
+    match action {
+        Action::List { json, admin } => list(json, &admin.admin(server)?).await,
+        Action::Drain(node) => set(&node, Standing::Drained, "is drained", server).await,
+        Action::Resume(node) => set(&node, Standing::Serving, "serves again", server).await,
+        Action::Remove {
+            node,
+            dry_run: true,
+            ..
+        } => {
+            let losses = node.admin.admin(server)?.losses_with(&node.name).await?;
+            write!(std::io::stdout(), "{}", losses_text(&losses))?;
+            Ok(Exit::Done)
+        }
+        Action::Remove { node, lost, .. } => {
+            let standing = if lost {
+                Standing::Lost
+            } else {
+                Standing::Leaving
+            };
+            remove(&node.name, standing, &node.admin.admin(server)?).await
+        }
+    }
+}
+
+async fn set(
+    node: &NodeArgs,
+    standing: Standing,
+    done: &str,
+    server: &ServerArgs,
+) -> Result<Exit, Failure> {
+    let admin = node.admin.admin(server)?;
+    admin.set_standing(&node.name, standing).await?;
+    writeln!(std::io::stdout(), "{} {done}", node.name)?;
+    Ok(Exit::Done)
+}
+
+async fn list(as_json: bool, admin: &Admin) -> Result<Exit, Failure> {
+    let status = admin.status().await?;
+    let mut out = std::io::stdout().lock();
+    if as_json {
+        for node in &status.nodes {
+            let held = Held::of(&status, node);
+            let line = json!({
+                "name": node.name, "id": node.id, "address": node.address, "zone": node.zone, "state": state(node),
+                "ready": node.ready, "replicas": held.replicas, "leaders": held.leaders, "arriving": held.arriving,
+                "obstacle": node.obstacle, "waits_for": node.waits_for,
+            });
+            writeln!(out, "{line}")?;
+        }
+        return Ok(Exit::Done);
+    }
+    write!(out, "{}", table(&status))?;
+    Ok(Exit::Done)
+}
+
+/// The nodes as a table, and below it what keeps nodes from leaving.
+pub(crate) fn table(status: &StatusResponse) -> String {
+    let head = ["NAME", "STATE", "ZONE", "REPLICAS", "LEADERS", "ARRIVING"].map(str::to_owned);
+    let rows = status.nodes.iter().map(|node| {
+        let held = Held::of(status, node);
+        let zone = if node.zone.is_empty() {
+            "-"
+        } else {
+            &node.zone
+        };
+        let state = if node.ready {
+            state(node).to_owned()
+        } else {
+            format!("{}, not ready", state(node))
+        };
+        let counts = [held.replicas, held.leaders, held.arriving].map(|count| count.to_string());
+        let [replicas, leaders, arriving] = counts;
+        [
+            node.name.clone(),
+            state,
+            zone.to_owned(),
+            replicas,
+            leaders,
+            arriving,
+        ]
+    });
+    let rows: Vec<[String; 6]> = std::iter::once(head).chain(rows).collect();
+    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
+    let widths: Vec<usize> = (0..6).map(|column| width(column).unwrap_or(0)).collect();
+    let mut text = String::new();
+    for row in &rows {
+        let cells = row.iter().zip(&widths);
+        let line: Vec<String> = cells
+            .map(|(cell, width)| format!("{cell:width$}"))
+            .collect();
+        text += line.join("  ").trim_end();
+        text.push('\n');
+    }
+    for node in status.nodes.iter().filter(|node| !node.obstacle.is_empty()) {
+        text += &format!("{} cannot leave: {}\n", node.name, node.obstacle);
+    }
+    for node in status
+        .nodes
+        .iter()
+        .filter(|node| !node.waits_for.is_empty())
+    {
+        text += &format!("{} has not left yet: {}\n", node.name, node.waits_for);
+    }
+    text
+}
+
+/// What shards would lose, one a line.
+pub(crate) fn losses_text(losses: &[ShardLoss]) -> String {
+    let lines = losses.iter();
+    let lines = lines.map(|of| format!("shard {}: {}\n", ShardId(of.shard), of.loss));
+    match losses {
+        [] => "no shard would lose anything\n".to_owned(),
+        _ => lines.collect(),
+    }
+}
+
+/// What a node holds, in numbers.
+struct Held {
+    replicas: usize,
+    leaders: usize,
+    /// Replicas that are moving to the node or are being replaced there.
+    arriving: usize,
+}
+
+impl Held {
+    fn of(status: &StatusResponse, node: &Node) -> Self {
+        let shards = &status.shards;
+        let replicas = shards.iter().flat_map(|shard| &shard.replicas);
+        Self {
+            replicas: replicas.filter(|replica| replica.node == node.id).count(),
+            leaders: shards
+                .iter()
+                .filter(|shard| shard.leader == node.id)
+                .count(),
+            arriving: status
+                .moves
+                .iter()
+                .filter(|order| order.node == node.id)
+                .count(),
+        }
+    }
+}
+
+fn state(node: &Node) -> &'static str {
+    match node.standing() {
+        Standing::Drained => "drained",
+        Standing::Leaving => "leaving",
+        Standing::Lost => "lost",
+        Standing::Serving | Standing::Unspecified => "serving",
+    }
+}
+
+/// Removes a node, and waits until the cluster no longer knows it.
+async fn remove(name: &str, standing: Standing, admin: &Admin) -> Result<Exit, Failure> {
+    let id = admin.set_standing(name, standing).await?;
+    let mut told = String::new();
+    loop {
+        let status = match admin.status().await {
+            Ok(status) => status,
+            // Leaders change meanwhile, and the node that answers may be the one that leaves.
+            Err(AdminError::Unavailable(_)) => {
+                tokio::time::sleep(LOOK).await;
+                continue;
+            }
+            Err(error) => return Err(error.into()),
+        };
+        let Some(node) = status.nodes.iter().find(|node| node.id == id) else {
+            break;
+        };
+        if node.standing() != standing {
+            let why = format!("{name} no longer leaves: it was resumed");
+            return Err(Failure::new(Exit::Refused, why));
+        }
+        if standing == Standing::Lost && !node.obstacle.is_empty() {
+            let obstacle = &node.obstacle;
+            writeln!(
+                std::io::stdout(),
+                "{name} counts as lost, and its disk is refused from now on; {obstacle}"
+            )?;
+            return Ok(Exit::Done);
+        }
+        let left = Held::of(&status, node).replicas;
+        let mut progress = format!("{name}: {left} replicas left");
+        for why in [&node.obstacle, &node.waits_for] {
+            if !why.is_empty() {
+                progress += &format!("; {why}");
+            }
+        }
+        if progress != told {
+            eprintln!("{progress}");
+            told = progress;
+        }
+        tokio::time::sleep(LOOK).await;
+    }
+    let next = match standing {
+        Standing::Lost => "its disk is refused from now on",
+        _ => "stop it, and delete its data directory",
+    };
+    writeln!(std::io::stdout(), "{name} has left the cluster; {next}")?;
+    Ok(Exit::Done)
+}

@@ -1,0 +1,283 @@
+//! The output lines of `send` and `listen`, for people and as JSON. Scripts rely on the JSON fields.
+
+use std::io::IsTerminal as _;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use roost_client::{
+    Answer, Cursor, Delivery, Envelope, Kind, LOST_RANGE_MIN, Receipt, Reference, Relation, Status,
+    text_of,
+};
+use roost_state::shard::DROPPED_SEQ;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+/// Cells of a progress bar.
+const BAR_CELLS: u64 = 30;
+
+/// Shows on a terminal how far a file is.
+pub(crate) struct Progress {
+    what: &'static str,
+    is_shown: bool,
+}
+
+impl Progress {
+    pub(crate) fn new(what: &'static str) -> Self {
+        let is_shown = std::io::stderr().is_terminal();
+        Self { what, is_shown }
+    }
+
+    pub(crate) fn show(&self, done: u64, all: u64) {
+        if self.is_shown {
+            let end = if done == all { "\n" } else { "" };
+            let full = (done * BAR_CELLS / all.max(1)) as usize;
+            let bar = "#".repeat(full) + &"-".repeat(BAR_CELLS as usize - full);
+            eprint!("\r{} [{bar}] {} %{end}", self.what, done * 100 / all.max(1));
+        }
+    }
+}
+
+/// The result of one sent message.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct Sent {
+    pub(crate) id: String,
+    pub(crate) to: String,
+    /// `accepted`, `delivered`, `read`, `expired`, `refused`, or `unknown` when no answer came in time.
+    pub(crate) status: &'static str,
+    pub(crate) seq: Option<u64>,
+    /// Why the message has not reached the wanted status: a code of the protocol, or `TIMED_OUT`.
+    pub(crate) code: Option<String>,
+    pub(crate) retryable: bool,
+}
+
+/// Why entries of the user's queue are skipped.
+const SKIPPED: &str =
+    "expired, or sent by this device, or received by another device and removed from a full queue";
+
+/// The status of a message without an answer.
+pub(crate) const UNKNOWN: &str = "unknown";
+
+/// The code of a client-side time-out. The protocol has no such code.
+pub(crate) const TIMED_OUT: &str = "TIMED_OUT";
+
+impl Sent {
+    pub(crate) fn of(answer: &Answer) -> Self {
+        Self {
+            id: answer.id.clone(),
+            to: answer.to.clone(),
+            status: status(answer.status),
+            // A blocked sender is not told.
+            seq: answer
+                .place
+                .map(|place| place.seq)
+                .filter(|seq| *seq != DROPPED_SEQ),
+            code: answer
+                .error
+                .as_ref()
+                .map(|refusal| refusal.code.as_str_name().to_owned()),
+            retryable: answer
+                .error
+                .as_ref()
+                .is_some_and(|refusal| refusal.retryable),
+        }
+    }
+
+    pub(crate) fn unknown(id: &str, to: &str, code: &str, retryable: bool) -> Self {
+        Self {
+            id: id.to_owned(),
+            to: to.to_owned(),
+            status: UNKNOWN,
+            seq: None,
+            code: Some(code.to_owned()),
+            retryable,
+        }
+    }
+
+    pub(crate) fn line(&self, as_json: bool) -> String {
+        if as_json {
+            return to_json(self);
+        }
+        let mut line = format!("{} {}", self.id, self.status);
+        if let Some(seq) = self.seq {
+            line += &format!(" seq {seq}");
+        }
+        if let Some(code) = &self.code {
+            let again = if self.retryable { ", try again" } else { "" };
+            line += &format!(" ({code}{again})");
+        }
+        line
+    }
+}
+
+/// A message to the user or to a group, or a copy of a message that another device of the user has sent. A copy has a recipient.
+///
+/// The first number is that by which `roost send --reply` and the like name the message. In a group it is the same for all members.
+pub(crate) fn delivery(delivery: &Delivery, as_json: bool) -> String {
+    let envelope = &delivery.envelope;
+    let seq = envelope.place.map_or(delivery.seq, |place| place.seq);
+    if !as_json {
+        let body = body(envelope);
+        let to = if envelope.to.is_empty() {
+            &envelope.group
+        } else {
+            &envelope.to
+        };
+        let to = match &to[..] {
+            "" => String::new(),
+            to => format!(" -> {}", printable(to)),
+        };
+        return format!(
+            "{seq} {}/{}{to}: {body}",
+            printable(&envelope.from),
+            envelope.device
+        );
+    }
+    let mut fields = json!({
+        "seq": delivery.seq,
+        "id": envelope.id,
+        "from": envelope.from,
+        "device": envelope.device,
+        "kind": match envelope.kind() {
+            Kind::Data => "data",
+            Kind::Notice => "notice",
+            Kind::Stanza => "stanza",
+            Kind::File => "file",
+            Kind::Text | Kind::Unspecified => "text",
+        },
+        "sent_at_ms": envelope.sent_at_ms,
+    });
+    if !envelope.to.is_empty() {
+        fields["to"] = envelope.to.clone().into();
+    }
+    if !envelope.group.is_empty() {
+        fields["group"] = envelope.group.clone().into();
+    }
+    if let Some(place) = envelope.place {
+        fields["place"] = place.seq.into();
+    }
+    if let Some(about) = &envelope.about {
+        fields["about"] = json!({
+            "relation": relation(about),
+            "author": about.author,
+            "seq": about.place.unwrap_or_default().seq,
+        });
+    }
+    if envelope.is_withdrawn {
+        fields["is_withdrawn"] = true.into();
+    }
+    match text_of(envelope) {
+        Some(text) => fields["body"] = text.into(),
+        None => fields["body_base64"] = STANDARD.encode(&envelope.body).into(),
+    }
+    fields.to_string()
+}
+
+/// What a message says, for people.
+pub(crate) fn body(envelope: &Envelope) -> String {
+    let text = match text_of(envelope) {
+        _ if envelope.is_withdrawn => "(edited or deleted)".to_owned(),
+        Some(text) => printable(&text),
+        None => format!("({} bytes)", envelope.body.len()),
+    };
+    match &envelope.about {
+        Some(about) => {
+            let seq = about.place.unwrap_or_default().seq;
+            format!("({} of {seq}) {text}", relation(about))
+        }
+        None => text,
+    }
+}
+
+fn relation(about: &Reference) -> &'static str {
+    match about.relation() {
+        Relation::Reply => "reply",
+        Relation::Reaction => "reaction",
+        Relation::Edit => "edit",
+        Relation::Deletion => "deletion",
+        Relation::Unspecified => "unknown",
+    }
+}
+
+/// News about the user's account, as a line for people.
+pub(crate) fn notice(notice: &Delivery) -> String {
+    printable(&roost_client::notice_text(&notice.envelope))
+}
+
+/// A receipt as a line. In JSON, the field `receipt` distinguishes it from an entry.
+pub(crate) fn receipt(receipt: &Receipt, as_json: bool) -> String {
+    let pairs = |ranges: &[(u64, u64)]| -> Vec<Value> {
+        let ranges = ranges.iter();
+        ranges.map(|(first, last)| json!([first, last])).collect()
+    };
+    let exactly = pairs(&receipt.exactly);
+    if as_json {
+        return json!({
+            "receipt": status(receipt.status),
+            "peer": receipt.peer,
+            "incarnation": receipt.incarnation,
+            "up_to_seq": receipt.up_to_seq,
+            "exactly": exactly,
+            "lost": pairs(&receipt.lost),
+        })
+        .to_string();
+    }
+    let what = match receipt.status {
+        _ if receipt.up_to_seq == 0 => exactly.iter().map(ToString::to_string).collect(),
+        _ => format!("up to {}", receipt.up_to_seq),
+    };
+    format!(
+        "* {} {}: {what}",
+        printable(&receipt.peer),
+        status(receipt.status)
+    )
+}
+
+/// A range of entries that this device does not get, as a line for people.
+pub(crate) fn skipped(first: u64, end: Cursor) -> String {
+    if end.seq - first < LOST_RANGE_MIN {
+        range(SKIPPED, first, end)
+    } else {
+        "the server has lost some data, and messages may be missing".to_owned()
+    }
+}
+
+/// A range of the user's queue without messages, as a line for people.
+pub(crate) fn range(word: &str, first: u64, end: Cursor) -> String {
+    match end.seq {
+        last if last == first => format!("{word}: {first}"),
+        last => format!("{word}: {first} to {last}"),
+    }
+}
+
+pub(crate) fn status(status: Status) -> &'static str {
+    match status {
+        Status::Accepted => "accepted",
+        Status::Delivered => "delivered",
+        Status::Read => "read",
+        Status::Expired => "expired",
+        Status::Refused => "refused",
+        Status::Unspecified => UNKNOWN,
+    }
+}
+
+pub(crate) fn to_json(value: &impl Serialize) -> String {
+    serde_json::to_string(value)
+        .unwrap_or_else(|error| json!({ "error": error.to_string() }).to_string())
+}
+
+/// Replaces control characters: text of other users must not control the terminal or look like another line.
+pub(crate) fn printable(text: &str) -> String {
+    text.chars()
+        .map(|c| match c {
+            '\t' => c,
+            c if c.is_control() => char::REPLACEMENT_CHARACTER,
+            c => c,
+        })
+        .collect()
+}
+
+/// A time in milliseconds since the Unix epoch, for people.
+pub(crate) fn time(time_ms: u64) -> String {
+    let time = std::time::UNIX_EPOCH + std::time::Duration::from_millis(time_ms);
+    humantime::format_rfc3339_seconds(time).to_string()
+}

@@ -1,0 +1,200 @@
+//! `roost register`: signs up with a phone number, or changes the number of an account.
+
+use std::io::Write as _;
+use std::path::Path;
+use std::time::Duration;
+
+use futures::stream::StreamExt as _;
+use roost_base::types::UserId;
+use roost_client::wire::accounts::SetContactRequest;
+use roost_client::{AttachOptions, Client, Code, Credentials, Error, Incoming, Kind, NewDevice};
+use tokio::time::{Instant, timeout_at};
+
+use crate::connection_args::{ServerArgs, Who, parse_device, parse_user};
+use crate::exit_code::{Exit, Failure};
+use crate::registration_lock;
+use crate::stdin::Questions;
+
+/// How long a connected device waits for messages of its old number before it has none. A server sends them at once.
+const QUIET: Duration = Duration::from_secs(3);
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+The phone gets a text message with a PIN. The command asks for the PIN, or reads it from standard input. If the number
+has an account already, this device replaces all its devices and gets the messages that wait for them. To add a device
+beside the others, use `roost device link`.
+
+With --from you change your number: your contacts, your profile and your blocked users come along, and the old account is
+deleted. Your contacts see the new number as a new person, so tell them. Messages to the old number are refused from then on. If the command is
+interrupted, run it again to finish it.")]
+pub(crate) struct Args {
+    /// Your phone number with country code, like +4915112345678 or "+49 (151) 123-45678".
+    #[arg(value_name = "PHONE", value_parser = parse_user)]
+    phone: UserId,
+    /// A name for this device.
+    #[arg(long, value_name = "NAME", value_parser = parse_device)]
+    device: String,
+    /// The code of the registration lock, if the number has one [default: the command asks for it].
+    #[arg(
+        long,
+        value_name = "CODE",
+        default_value = "",
+        hide_default_value = true
+    )]
+    lock: String,
+    /// Your old phone number, whose account this one replaces.
+    #[arg(long, value_name = "PHONE[/DEVICE]")]
+    from: Option<Who>,
+    /// Delete the old account even if messages wait there for this device. Their senders see them as expired.
+    #[arg(long, requires = "from")]
+    force: bool,
+}
+
+pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
+    let dir = server.credentials_dir()?;
+    if let Some(old) = &args.from {
+        return change_number(&args, old, &dir, server).await;
+    }
+    let credentials = sign_up(&args, &dir, server, &mut Questions::new()).await?;
+    introduce(&credentials, &dir, server)?;
+    Ok(Exit::Done)
+}
+
+async fn sign_up(
+    args: &Args,
+    dir: &Path,
+    server: &ServerArgs,
+    questions: &mut Questions,
+) -> Result<Credentials, Failure> {
+    let accounts = server.accounts()?;
+    // If the device has credentials already, this fails before a text message is sent.
+    NewDevice::begin(dir, args.phone.as_str(), &args.device)?;
+    let sent = accounts.request_pin(args.phone.as_str()).await?;
+    let new = NewDevice::begin(dir, &sent.user, &args.device)?;
+    let mut lock = args.lock.clone();
+    let mut pin = ask_pin(questions, &format!("PIN sent to {}", sent.user)).await?;
+    loop {
+        let error = match accounts.verify_pin(&sent, &pin, &lock, &new).await {
+            Ok(added) => return Ok(new.finish(added.device)?.0),
+            Err(error) => error,
+        };
+        match &error {
+            Error::Refused(refusal) if refusal.code == Code::WrongPin => {
+                let next = ask_pin(questions, "This PIN is wrong. PIN").await;
+                // At the end of the input, the wrong PIN is the reason.
+                pin = next.map_err(|_| error)?;
+            }
+            Error::Refused(refusal) if refusal.code == Code::Locked && lock.is_empty() => {
+                let next = questions.ask("Code of the registration lock").await;
+                lock = next.map_err(|_| error)?;
+            }
+            _ => return Err(error.into()),
+        }
+    }
+}
+
+/// People copy a PIN with the spaces and dashes of the text message.
+async fn ask_pin(questions: &mut Questions, question: &str) -> Result<String, Failure> {
+    let answer = questions.ask(question).await?;
+    Ok(answer.replace([' ', '-'], ""))
+}
+
+fn introduce(credentials: &Credentials, dir: &Path, server: &ServerArgs) -> Result<(), Failure> {
+    let (user, device) = (&credentials.user, &credentials.device_name);
+    let who = match Credentials::devices(dir, user)?.len() {
+        0 | 1 => user.clone(),
+        _ => format!("{user}/{device}"),
+    };
+    let options = server.text();
+    writeln!(
+        std::io::stdout(),
+        "{user} is registered, with the device {device}. Next:\n\
+         \x20 roost send --as {who} --to PHONE \"Good morning\"{options}\n\
+         \x20 roost listen --as {who}{options}\n\
+         \x20 roost device link --as {who}{options}"
+    )?;
+    Ok(())
+}
+
+/// Every step can be repeated, and the old account is deleted last. So an interrupted change can be finished.
+async fn change_number(
+    args: &Args,
+    old: &Who,
+    dir: &Path,
+    server: &ServerArgs,
+) -> Result<Exit, Failure> {
+    let new = &args.phone;
+    if old.user == *new {
+        return Err(Failure::usage("the old and the new number are the same"));
+    }
+    let old_account = server.own_account(old)?;
+    let is_registered = Credentials::path(dir, new.as_str(), &args.device)?.exists();
+    let blocked = match old_account.list_blocked().await {
+        // An earlier run has deleted the old account, and was interrupted then.
+        Err(Error::Unauthenticated(_)) if is_registered => {
+            Credentials::remove_all(dir, old.user.as_str())?;
+            let credentials = Credentials::load(dir, new.as_str(), Some(&args.device))?;
+            introduce(&credentials, dir, server)?;
+            return Ok(Exit::Done);
+        }
+        blocked => blocked?,
+    };
+    if !args.force && has_messages(old, server).await? {
+        let what = format!(
+            "messages wait for {} on this device: receive them with `roost listen` first, or use --force",
+            old.user
+        );
+        return Err(Failure::new(Exit::Refused, what));
+    }
+    let mut questions = Questions::new();
+    let credentials = if is_registered {
+        Credentials::load(dir, new.as_str(), Some(&args.device))?
+    } else {
+        sign_up(args, dir, server, &mut questions).await?
+    };
+    let account = server.accounts()?.login(&credentials)?;
+    for user in &blocked {
+        account.set_blocked(user, true).await?;
+    }
+    let contacts = old_account.list_contacts().await?.into_iter();
+    for contact in contacts.filter(|contact| contact.is_listed) {
+        let contact = SetContactRequest {
+            user: contact.user,
+            name: contact.name,
+            groups: contact.groups,
+            removed: false,
+        };
+        account.set_contact(contact).await?;
+    }
+    let profile = old_account.profile(old.user.as_str()).await?;
+    account.set_profile(profile).await?;
+    let lock = registration_lock::current_code(&old_account, &mut questions).await?;
+    old_account.delete(&lock).await?;
+    Credentials::remove_all(dir, old.user.as_str())?;
+    introduce(&credentials, dir, server)?;
+    writeln!(
+        std::io::stdout(),
+        "{} is deleted, and messages to it are refused. Your contacts see {new} as a new person: tell them.",
+        old.user
+    )?;
+    Ok(Exit::Done)
+}
+
+/// Whether undelivered messages wait for the device. Notices do not count.
+async fn has_messages(who: &Who, server: &ServerArgs) -> Result<bool, Failure> {
+    let client = Client::connect(server.client(who)?.attach(AttachOptions::default()))?;
+    let mut entries = client.entries();
+    client.ready().await?;
+    let deadline = Instant::now() + QUIET;
+    let mut found = false;
+    while let Ok(Some(incoming)) = timeout_at(deadline, entries.next()).await {
+        if let Incoming::Delivery(delivery) = incoming
+            && delivery.envelope.kind() != Kind::Notice
+        {
+            found = true;
+            break;
+        }
+    }
+    client.close().await;
+    Ok(found)
+}

@@ -1,0 +1,56 @@
+//! `roost lock`: sets or removes the registration lock of an account.
+
+use std::io::Write as _;
+
+use roost_client::OwnAccount;
+
+use crate::connection_args::{ServerArgs, Who};
+use crate::exit_code::{Exit, Failure};
+use crate::stdin::Questions;
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+The command asks for the current code, if there is one, and for the new code, or reads them from standard input. From then on, `roost register` needs this code
+besides the PIN, so a stolen SIM card is not enough. The first lock of an account counts only after 7 days: until then, a stranger
+who has set it cannot keep you out. If you forget the code: the lock does not count while none of your devices has been connected
+for 7 days.")]
+pub(crate) struct Args {
+    /// Your account. DEVICE may be left out if the account has only one device here.
+    #[arg(long = "as", value_name = "PHONE[/DEVICE]")]
+    by: Who,
+    /// Remove the lock.
+    #[arg(long)]
+    remove: bool,
+}
+
+pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
+    let account = server.own_account(&args.by)?;
+    let user = args.by.user;
+    let mut out = std::io::stdout();
+    let mut questions = Questions::new();
+    let current = current_code(&account, &mut questions).await?;
+    if args.remove {
+        account.set_registration_lock("", &current).await?;
+        writeln!(out, "{user} has no registration lock any more")?;
+        return Ok(Exit::Done);
+    }
+    let code = questions.ask("New code, 6 to 64 characters").await?;
+    account.set_registration_lock(&code, &current).await?;
+    writeln!(
+        out,
+        "{user} has a registration lock; a first one counts after 7 days"
+    )?;
+    Ok(Exit::Done)
+}
+
+/// Asks for the code of the account's registration lock. Empty if there is none.
+pub(crate) async fn current_code(
+    account: &OwnAccount,
+    questions: &mut Questions,
+) -> Result<String, Failure> {
+    if account.list_devices().await?.has_registration_lock {
+        questions.ask("Current code of the registration lock").await
+    } else {
+        Ok(String::new())
+    }
+}

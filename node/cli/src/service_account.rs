@@ -1,0 +1,159 @@
+//! The commands of `roost account` for services: their tokens and their webhook.
+
+use std::io::Write as _;
+
+use clap::{Subcommand, ValueEnum};
+use roost_base::auth::Hash;
+use roost_base::config::Token;
+use roost_base::types::UserId;
+use roost_proto::admin::ChangeServiceResponse;
+use roost_proto::storage::service_change::Change;
+use roost_proto::storage::{Right, ServiceToken, Webhook};
+
+use crate::connection_args::{AdminArgs, ServerArgs, parse_device, parse_user};
+use crate::exit_code::{Exit, Failure};
+use crate::output::printable;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Action {
+    /// Print a new token with which a program calls the HTTP API as this service. The service is created if it does not exist.
+    Token {
+        #[command(flatten)]
+        token: TokenArgs,
+        /// What the token allows, separated by commas.
+        #[arg(long, value_delimiter = ',', default_value = "send")]
+        rights: Vec<Allowed>,
+    },
+    /// Withdraw a token of a service, on all nodes at once.
+    Revoke(TokenArgs),
+    /// Bring the messages to a service to a program, and print the new secret that signs the calls. The service is created if it does not
+    /// exist.
+    Webhook {
+        #[command(flatten)]
+        service: ServiceArgs,
+        /// Where the program is called.
+        #[arg(required_unless_present = "off")]
+        url: Option<String>,
+        /// End the calls. Messages then wait in the service's queue.
+        #[arg(long, conflicts_with = "url")]
+        off: bool,
+    },
+    /// Show the names and rights of a service's tokens, and its webhook.
+    Service(ServiceArgs),
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ServiceArgs {
+    /// The service's name, such as billing.
+    #[arg(value_name = "SERVICE", value_parser = parse_user)]
+    user: UserId,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct TokenArgs {
+    #[command(flatten)]
+    service: ServiceArgs,
+    /// The token's name. A new token replaces the one with the same name.
+    #[arg(long, value_parser = parse_device, default_value = "default")]
+    name: String,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(crate) enum Allowed {
+    /// Send messages as this service, and read their ticks.
+    Send,
+    /// Make and suspend the app's users.
+    Users,
+    /// Make and change the app's groups.
+    Groups,
+}
+
+pub(crate) async fn run(action: Action, server: &ServerArgs) -> Result<Exit, Failure> {
+    let printed = match action {
+        Action::Token { token, rights } => grant(token, &rights, server).await?,
+        Action::Revoke(token) => revoke(token, server).await?,
+        Action::Webhook { service, url, .. } => {
+            let webhook = Webhook {
+                url: url.unwrap_or_default(),
+                salt: rand::random(),
+            };
+            let changed = service.change(Some(Change::Webhook(webhook)), server);
+            match changed.await?.webhook_secret {
+                none if none.is_empty() => format!("{} has no webhook", service.user),
+                secret => secret,
+            }
+        }
+        Action::Service(service) => shown(service.change(None, server).await?),
+    };
+    writeln!(std::io::stdout(), "{printed}")?;
+    Ok(Exit::Done)
+}
+
+impl ServiceArgs {
+    async fn change(
+        &self,
+        change: Option<Change>,
+        server: &ServerArgs,
+    ) -> Result<ChangeServiceResponse, Failure> {
+        let admin = self.admin.admin(server)?;
+        Ok(admin.change_service(self.user.as_str(), change).await?)
+    }
+}
+
+/// Returns the token. The cluster gets only its hash.
+async fn grant(
+    args: TokenArgs,
+    rights: &[Allowed],
+    server: &ServerArgs,
+) -> Result<String, Failure> {
+    let token = format!("{}.{}", args.service.user, Token::draw().reveal());
+    let rights = rights.iter().map(|allowed| match allowed {
+        Allowed::Send => Right::Send,
+        Allowed::Users => Right::Users,
+        Allowed::Groups => Right::Groups,
+    });
+    let grant = Change::Grant(ServiceToken {
+        name: args.name,
+        hash: Hash::of(token.as_bytes()).as_bytes().to_vec().into(),
+        rights: rights.map(i32::from).collect(),
+    });
+    args.service.change(Some(grant), server).await?;
+    Ok(token)
+}
+
+/// A mistyped name is an error, because the token that was meant would stay valid.
+async fn revoke(
+    TokenArgs { service, name }: TokenArgs,
+    server: &ServerArgs,
+) -> Result<String, Failure> {
+    let known = service
+        .change(None, server)
+        .await?
+        .service
+        .unwrap_or_default();
+    if known.tokens.iter().all(|token| token.name != name) {
+        let why = format!(
+            "{0} has no token {name}; `roost account service {0}` shows its tokens",
+            service.user
+        );
+        return Err(Failure::new(Exit::Refused, why));
+    }
+    service
+        .change(Some(Change::Revoke(name.clone())), server)
+        .await?;
+    Ok(format!("the token {name} of {} is withdrawn", service.user))
+}
+
+fn shown(known: ChangeServiceResponse) -> String {
+    let service = known.service.unwrap_or_default();
+    let tokens = service.tokens.iter().map(|token| {
+        let rights = token.rights().map(|right| right.as_str_name());
+        let rights: Vec<&str> = rights.map(|it| it.trim_start_matches("RIGHT_")).collect();
+        format!("token {}: {}", token.name, rights.join(", ").to_lowercase())
+    });
+    let url = service.webhook.as_ref().map_or("none", |it| &it.url);
+    let lines = tokens.chain([format!("webhook: {}", printable(url))]);
+    lines.collect::<Vec<_>>().join("\n")
+}

@@ -1,0 +1,226 @@
+//! `roost shard`: what administrators do with shards.
+
+use std::io::Write as _;
+use std::time::Duration;
+
+use clap::Subcommand;
+use roost_admin_client::{Admin, AdminError};
+use roost_base::types::ShardId;
+use roost_proto::admin::{RecoverShardRequest, RecoverShardResponse, Shard};
+
+use crate::connection_args::{AdminArgs, ServerArgs};
+use crate::exit_code::{Exit, Failure};
+
+const UNDONE: &str = "warning: a recovered shard forgets its last changes. Devices that were removed, and accounts that \
+                      were erased or suspended, may be back: repeat the last commands in admin.log of every node";
+
+/// Pause between two questions whether a shard's data is copied.
+const ASK_AGAIN: Duration = Duration::from_millis(200);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// After the loss of most of its replicas: let a shard continue with the data of one node. Messages that only other nodes
+    /// had are lost.
+    Recover {
+        /// The shard's number; "meta" for the shard that holds what the cluster knows of itself; or "all" for every shard
+        /// without a leader.
+        #[arg(value_name = "SHARD", value_parser = Choice::parse)]
+        shard: Choice,
+        /// The node whose data is kept. Without it, each shard keeps the newest data that is left.
+        #[arg(
+            long,
+            value_name = "NODE",
+            default_value = "",
+            hide_default_value = true
+        )]
+        from: String,
+        /// The nodes whose disks are lost for good. They can never return. Make sure that they do not run: if they still serve
+        /// behind a broken network, you get two clusters.
+        #[arg(long, value_name = "NODE,...", value_delimiter = ',')]
+        lost: Vec<String>,
+        /// Change nothing, and show what each shard would lose.
+        #[arg(long)]
+        dry_run: bool,
+        /// Confirms that messages may be lost.
+        #[arg(long)]
+        accept_data_loss: bool,
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
+    /// Start no new moves of replicas between nodes. Moves under way end, and damaged replicas are still replaced.
+    PauseMoves(AdminArgs),
+    /// Let moves of replicas start again.
+    ResumeMoves(AdminArgs),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Choice {
+    /// Every shard without a leader, or without a reachable majority.
+    All,
+    One(ShardId),
+}
+
+impl Choice {
+    fn parse(text: &str) -> Result<Self, String> {
+        match text {
+            "all" => Ok(Self::All),
+            "meta" => Ok(Self::One(ShardId::META)),
+            number => match number.parse() {
+                Ok(number) => Ok(Self::One(ShardId(number))),
+                Err(_) => Err("a shard is a number, meta or all".to_owned()),
+            },
+        }
+    }
+}
+
+pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
+    let done = match args.action {
+        Action::Recover {
+            accept_data_loss: false,
+            dry_run: false,
+            ..
+        } => {
+            let why = "messages that only other nodes have will be lost: confirm it with --accept-data-loss, or see what is lost with \
+                       --dry-run";
+            return Err(Failure::usage(why));
+        }
+        Action::Recover {
+            shard,
+            from,
+            lost,
+            dry_run,
+            admin,
+            ..
+        } => {
+            let request = RecoverShardRequest {
+                shard: 0,
+                node: from,
+                lost,
+                dry_run,
+            };
+            return recover(shard, &request, &admin.admin(server)?).await;
+        }
+        Action::PauseMoves(admin) => {
+            admin.admin(server)?.pause_moves(true).await?;
+            "no new moves start; see `roost shard resume-moves`"
+        }
+        Action::ResumeMoves(admin) => {
+            admin.admin(server)?.pause_moves(false).await?;
+            "moves start again"
+        }
+    };
+    writeln!(std::io::stdout(), "{done}")?;
+    Ok(Exit::Done)
+}
+
+async fn recover(
+    shard: Choice,
+    request: &RecoverShardRequest,
+    admin: &Admin,
+) -> Result<Exit, Failure> {
+    let mut out = std::io::stdout();
+    eprintln!("{UNDONE}");
+    let shards = match shard {
+        Choice::One(shard) => {
+            let answer = recover_one(shard, request, admin).await?;
+            writeln!(out, "{}", told(shard, &answer))?;
+            return Ok(Exit::Done);
+        }
+        Choice::All => {
+            let status = admin.status().await?;
+            let without = status.shards.iter().filter(|shard| is_down(shard));
+            let mut shards: Vec<ShardId> = without.map(|shard| ShardId(shard.id)).collect();
+            // The meta shard records the others' recoveries.
+            shards.sort_by_key(|shard| *shard != ShardId::META);
+            shards
+        }
+    };
+    if shards.is_empty() {
+        writeln!(out, "every shard has a leader; nothing was changed")?;
+    }
+    let mut failed = 0;
+    for shard in &shards {
+        match recover_one(*shard, request, admin).await {
+            Ok(answer) => writeln!(out, "{}", told(*shard, &answer))?,
+            Err(error) if *shard == ShardId::META && !request.dry_run => return Err(error.into()),
+            Err(error) => {
+                failed += 1;
+                writeln!(out, "shard {shard} cannot be recovered: {error}")?;
+            }
+        }
+    }
+    match failed {
+        0 => Ok(Exit::Done),
+        _ => Err(Failure::new(
+            Exit::Refused,
+            format!("{failed} of {} shards cannot be recovered", shards.len()),
+        )),
+    }
+}
+
+/// Returns whether a shard cannot commit. A former leader that has just restarted reports itself as
+/// the leader for a moment, even if all other replicas are gone.
+fn is_down(shard: &Shard) -> bool {
+    let unreachable = shard
+        .replicas
+        .iter()
+        .filter(|replica| replica.role == "unreachable");
+    shard.leader.is_empty() || 2 * unreachable.count() >= shard.replicas.len()
+}
+
+/// Waits until the shard's data is copied.
+async fn recover_one(
+    shard: ShardId,
+    request: &RecoverShardRequest,
+    admin: &Admin,
+) -> Result<RecoverShardResponse, AdminError> {
+    let request = RecoverShardRequest {
+        shard: shard.0,
+        ..request.clone()
+    };
+    loop {
+        let answer = admin.recover_shard(request.clone()).await?;
+        if !answer.is_under_way || request.dry_run {
+            return Ok(answer);
+        }
+        tokio::time::sleep(ASK_AGAIN).await;
+    }
+}
+
+fn told(shard: ShardId, answer: &RecoverShardResponse) -> String {
+    match answer.loss.as_str() {
+        "" => format!("shard {shard} continues with the data of {}", answer.node),
+        loss => format!("shard {shard}: {loss}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use roost_proto::admin::Replica;
+
+    use super::*;
+
+    #[test]
+    fn a_leader_without_a_majority_does_not_hide_its_shard_from_a_recovery() {
+        let shard = |roles: &[&str]| {
+            let replica = |role: &&str| Replica {
+                role: (*role).to_owned(),
+                ..Replica::default()
+            };
+            Shard {
+                leader: "node".to_owned(),
+                replicas: roles.iter().map(replica).collect(),
+                ..Shard::default()
+            }
+        };
+        assert!(is_down(&shard(&["leader", "unreachable", "unreachable"])));
+        assert!(!is_down(&shard(&["leader", "follower", "unreachable"])));
+        assert!(!is_down(&shard(&["leader"])));
+    }
+}

@@ -1,0 +1,189 @@
+//! `roost status`: the cluster as one of its nodes sees it.
+
+use std::collections::BTreeMap;
+use std::io::Write as _;
+use std::time::Duration;
+
+use roost_proto::admin::{Node, StatusResponse};
+use serde_json::{Value, json};
+
+use crate::connection_args::{AdminArgs, ServerArgs};
+use crate::exit_code::{Exit, Failure};
+use crate::output::time;
+
+/// Shard time that is ahead by less than this is not shown: clocks differ by as much.
+const TIME_AHEAD_SHOWN: Duration = Duration::from_secs(10);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    #[command(flatten)]
+    pub(crate) admin: AdminArgs,
+    /// One JSON object: cluster_id, epoch, nodes[] (id, name, address, ready, version), shards[] (id, leader, term,
+    /// time_ahead_ms, replicas[] with node, role, lag_entries and, while it takes a snapshot, snapshot_bytes), queues
+    /// (entries, bytes, oldest_ms), moves[] of replicas (shard, node, reason), moves_paused, recoveries[] of shards that had
+    /// lost their majority (shard, node, at_ms), active_level, and backup_ms (the time of the last backup, or 0). The shard with id
+    /// 4294967295 holds what the cluster knows of itself.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
+    let status = args.admin.admin(server)?.status().await?;
+    for warning in &status.warnings {
+        eprintln!("warning: {warning}");
+    }
+    let text = if args.json {
+        to_json(&status).to_string()
+    } else {
+        to_text(&status)
+    };
+    writeln!(std::io::stdout(), "{}", text.trim_end())?;
+    Ok(Exit::Done)
+}
+
+/// Scripts rely on these fields.
+pub(crate) fn to_json(status: &StatusResponse) -> Value {
+    let nodes: Vec<Value> = status
+        .nodes
+        .iter()
+        .map(|node| {
+            json!({
+                "id": node.id,
+                "name": node.name,
+                "address": node.address,
+                "ready": node.ready,
+                "version": { "feature_level_min": node.feature_level_min, "feature_level": node.feature_level },
+            })
+        })
+        .collect();
+    let shards: Vec<Value> = status
+        .shards
+        .iter()
+        .map(|shard| {
+            let replicas: Vec<Value> = shard
+                .replicas
+                .iter()
+                .map(|replica| {
+                    let mut shown = json!({
+                        "node": replica.node,
+                        "role": replica.role,
+                        "lag_entries": replica.lag_entries,
+                    });
+                    if let Some(bytes) = replica.snapshot_bytes {
+                        shown["snapshot_bytes"] = bytes.into();
+                    }
+                    shown
+                })
+                .collect();
+            json!({
+                "id": shard.id,
+                "leader": (!shard.leader.is_empty()).then_some(&shard.leader),
+                "term": shard.term,
+                "time_ahead_ms": shard.time_ahead_ms,
+                "replicas": replicas,
+            })
+        })
+        .collect();
+    let queues = status.queues.unwrap_or_default();
+    let moves = status.moves.iter();
+    let moves: Vec<Value> = moves
+        .map(|order| json!({ "shard": order.shard, "node": order.node, "reason": order.reason }))
+        .collect();
+    let recoveries = status.recoveries.iter();
+    let recoveries: Vec<Value> = recoveries
+        .map(|known| json!({ "shard": known.shard, "node": known.node, "at_ms": known.at_ms }))
+        .collect();
+    json!({
+        "cluster_id": status.cluster_id,
+        "epoch": status.epoch,
+        "nodes": nodes,
+        "shards": shards,
+        "queues": {
+            "entries": queues.entries,
+            "bytes": queues.bytes,
+            "oldest_ms": queues.oldest_ms,
+        },
+        "moves": moves,
+        "moves_paused": status.moves_paused,
+        "recoveries": recoveries,
+        "active_level": status.active_level,
+        "backup_ms": status.backup_ms,
+    })
+}
+
+pub(crate) fn to_text(status: &StatusResponse) -> String {
+    let labels = labels(&status.nodes);
+    let label = |id: &str| labels.get(id).copied().unwrap_or(id).to_owned();
+    let mut text = format!("cluster {} epoch {}\n", status.cluster_id, status.epoch);
+    for node in &status.nodes {
+        let ready = if node.ready { "ready" } else { "NOT READY" };
+        text += &format!("node {} {} {ready}\n", node.name, node.address);
+    }
+    for shard in &status.shards {
+        let leader = match shard.leader.as_str() {
+            "" => "NONE".to_owned(),
+            id => label(id),
+        };
+        let shard_name = roost_base::types::ShardId(shard.id);
+        text += &format!("shard {shard_name} leader {leader} term {}", shard.term);
+        let ahead = Duration::from_millis(shard.time_ahead_ms);
+        if ahead >= TIME_AHEAD_SHOWN {
+            let ahead = humantime::format_duration(Duration::from_secs(ahead.as_secs()));
+            text += &format!(" time {ahead} ahead");
+        }
+        for replica in &shard.replicas {
+            text += &format!(" | {} {}", label(&replica.node), replica.role);
+            if let Some(bytes) = replica.snapshot_bytes {
+                text += &format!(" takes a snapshot, {bytes} bytes so far,");
+            }
+            if replica.lag_entries > 0 {
+                text += &format!(" {} behind", replica.lag_entries);
+            }
+        }
+        text.push('\n');
+    }
+    for order in &status.moves {
+        let shard = roost_base::types::ShardId(order.shard);
+        let (node, reason) = (label(&order.node), &order.reason);
+        text += &format!("shard {shard} gets a new replica on {node}: {reason}\n");
+    }
+    if status.moves_paused {
+        text += "moves are paused; see `roost shard resume-moves`\n";
+    }
+    for known in &status.recoveries {
+        let (shard, node) = (roost_base::types::ShardId(known.shard), &known.node);
+        let at = time(known.at_ms);
+        text +=
+            &format!("shard {shard} had lost its majority and was recovered from {node} at {at}\n");
+    }
+    if let Some(last) = status.restorations.last() {
+        let (at, of) = (time(last.restored_ms), time(last.backup_ms));
+        text += &format!("restored at {at} from the backup of {of}\n");
+    }
+    if status.backup_ms > 0 {
+        text += &format!("last backup {}\n", time(status.backup_ms));
+    }
+    let queues = status.queues.unwrap_or_default();
+    text += &format!(
+        "queues {} messages {} bytes oldest {}\n",
+        queues.entries,
+        queues.bytes,
+        humantime::format_duration(Duration::from_millis(queues.oldest_ms)),
+    );
+    text
+}
+
+/// The label of each node in the text, by node id: its name, or its address if another node has the same name.
+fn labels(nodes: &[Node]) -> BTreeMap<&str, &str> {
+    let mut names: BTreeMap<&str, usize> = BTreeMap::new();
+    for node in nodes {
+        *names.entry(&node.name).or_default() += 1;
+    }
+    let mut labels = BTreeMap::new();
+    for node in nodes {
+        let is_unique = names.get(node.name.as_str()) == Some(&1);
+        let label = if is_unique { &node.name } else { &node.address };
+        labels.insert(node.id.as_str(), label.as_str());
+    }
+    labels
+}

@@ -1,0 +1,132 @@
+//! Standard input, line by line, read in a separate thread: a blocked read must not keep the process from ending.
+
+use std::io::{self, BufRead, IsTerminal as _};
+use std::thread;
+
+use tokio::sync::mpsc;
+
+use crate::exit_code::{Exit, Failure};
+
+/// Maximum number of lines read ahead.
+const LINES_MAX: usize = 16;
+/// Maximum length of a line. Every server's bound for a body is lower.
+const LINE_BYTES_MAX: usize = 4 << 20;
+
+/// One line without its end.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Line {
+    Whole(Vec<u8>),
+    /// The line was too long; its bytes were skipped.
+    TooLong,
+}
+
+/// The lines of standard input. The channel closes at the end of the input, or after an error.
+pub(crate) fn lines() -> mpsc::Receiver<io::Result<Line>> {
+    let (sender, lines) = mpsc::channel(LINES_MAX);
+    thread::spawn(move || {
+        let mut input = io::stdin().lock();
+        while let Some(line) = next(&mut input).transpose() {
+            let ended = line.is_err();
+            if sender.blocking_send(line).is_err() || ended {
+                return;
+            }
+        }
+    });
+    lines
+}
+
+/// Questions to a person. The answers are lines of standard input, so a script can give them, too.
+#[derive(Debug)]
+pub(crate) struct Questions {
+    lines: mpsc::Receiver<io::Result<Line>>,
+}
+
+impl Questions {
+    pub(crate) fn new() -> Self {
+        Self { lines: lines() }
+    }
+
+    /// The next line that is not empty, without spaces around it. The question is shown only at a terminal.
+    ///
+    /// # Errors
+    /// When the input has ended.
+    pub(crate) async fn ask(&mut self, question: &str) -> Result<String, Failure> {
+        loop {
+            if io::stdin().is_terminal() {
+                eprint!("{question}: ");
+            }
+            let answer = match self.lines.recv().await {
+                Some(Ok(Line::Whole(line))) => String::from_utf8_lossy(&line).trim().to_owned(),
+                Some(Ok(Line::TooLong)) => return Err(Failure::usage("this answer is too long")),
+                Some(Err(error)) => {
+                    let what = format!("cannot read standard input: {error}");
+                    return Err(Failure::internal(what));
+                }
+                None => {
+                    let what = format!("standard input ended before this was answered: {question}");
+                    return Err(Failure::new(Exit::Credentials, what));
+                }
+            };
+            if !answer.is_empty() {
+                return Ok(answer);
+            }
+        }
+    }
+}
+
+fn next(input: &mut impl BufRead) -> io::Result<Option<Line>> {
+    let (mut line, mut too_long, mut any) = (Vec::new(), false, false);
+    loop {
+        let bytes = match input.fill_buf() {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+            bytes => bytes?,
+        };
+        let end = bytes.iter().position(|byte| *byte == b'\n');
+        let part = &bytes[..end.unwrap_or(bytes.len())];
+        any |= !bytes.is_empty();
+        too_long |= line.len() + part.len() > LINE_BYTES_MAX;
+        if !too_long {
+            line.extend_from_slice(part);
+        }
+        let (used, last) = (end.map_or(bytes.len(), |end| end + 1), bytes.is_empty());
+        input.consume(used);
+        if end.is_some() || last {
+            return Ok(match (any, too_long) {
+                (false, _) => None,
+                (true, true) => Some(Line::TooLong),
+                (true, false) => Some(Line::Whole(line)),
+            });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn all(text: &[u8]) -> Vec<Line> {
+        let mut input = io::BufReader::with_capacity(3, text);
+        std::iter::from_fn(|| next(&mut input).expect("memory is readable")).collect()
+    }
+
+    fn whole(text: &str) -> Line {
+        Line::Whole(text.as_bytes().to_vec())
+    }
+
+    #[test]
+    fn lines_end_with_newline_or_input() {
+        assert_eq!(all(b""), []);
+        assert_eq!(
+            all(b"hello\n\nworld"),
+            [whole("hello"), whole(""), whole("world")]
+        );
+        assert_eq!(all(b"a\n"), [whole("a")]);
+    }
+
+    #[test]
+    fn a_line_over_the_bound_is_passed_over() {
+        let mut text = vec![b'x'; LINE_BYTES_MAX + 1];
+        text.extend_from_slice(b"\nnext\n");
+        assert_eq!(all(&text), [Line::TooLong, whole("next")]);
+    }
+}

@@ -1,0 +1,573 @@
+//! Tests what scripts rely on: arguments, exit codes and JSON fields.
+#![allow(clippy::unwrap_used)]
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::Parser as _;
+use roost_admin_client::AdminError;
+use roost_client::{
+    Code, Cursor, Delivery, Envelope, Error, Kind, Receipt, Refusal, Status, Trouble, Trust,
+};
+use roost_proto::accounts::AccountDevice;
+use roost_proto::admin;
+use roost_proto::storage::Standing;
+use serde_json::{Value, json};
+
+use crate::connection_args::{Who, parse_user};
+use crate::device::Link;
+use crate::exit_code::{Exit, Failure};
+use crate::output::{Sent, TIMED_OUT};
+use crate::{Cli, Command, device, node_admin, output, top};
+
+fn refusal(code: Code) -> Refusal {
+    Refusal {
+        code,
+        message: String::new(),
+        retryable: false,
+        retry_after: None,
+    }
+}
+
+#[test]
+fn the_surface_parses() {
+    for line in [
+        "roost node --config f --set a.b=1 --set c=2 --dump-config",
+        "roost node list --json",
+        "roost node drain node-1 --admin-token f",
+        "roost node resume node-1",
+        "roost node remove node-1 --lost --dry-run",
+        "roost dev",
+        "roost dev --nodes 1 --shards 8 --data-dir d --fresh --base-port 8400 --respawn --tls",
+        "roost register +4915112345678 --device phone --lock secret",
+        "roost register +4915112345678 --device phone --from +4915187654321/phone --force",
+        "roost unregister +4915112345678/phone",
+        "roost device list --as +4915112345678",
+        "roost device link --as +4915112345678/phone",
+        "roost device link +4915112345678/ABCDEFGHJK23 --device tablet",
+        "roost device rename --as +4915112345678 phone old-phone",
+        "roost device remove --as +4915112345678 phone",
+        "roost device password --as +4915112345678 --device xmpp",
+        "roost contact list --as +4915112345678",
+        "roost contact add --as +4915112345678 +4915187654321 --name Bob",
+        "roost contact allow --as +4915112345678 +4915187654321",
+        "roost profile --as +4915112345678 --name Ann --picture ann.png --contacts-only true",
+        "roost profile --as +4915112345678 +4915187654321",
+        "roost block --as +4915112345678",
+        "roost block --as +4915112345678 news",
+        "roost unblock --as +4915112345678 news",
+        "roost lock --as +4915112345678 --remove",
+        "roost account add +4915112345678 --device phone --admin-token f",
+        "roost account list --server http://h:1,http://h:2",
+        "roost account suspend +4915112345678",
+        "roost account resume +4915112345678",
+        "roost account export +4915112345678",
+        "roost account remove +4915112345678",
+        "roost account remove +4915112345678 --device phone",
+        "roost send --as +4915112345678/phone --to billing hello",
+        "roost send --as billing --to news --id x --ttl 30d --until delivered --timeout 1m --json",
+        "roost --credentials d listen --as billing --count 3 --timeout 10s --no-ack --json",
+        "roost listen --as billing/a --read --receipts",
+        "roost chat --as billing +4915112345678",
+        "roost status --json --admin-token f",
+        "roost listen --as billing --server h:1 --ca ca.pem",
+        "roost token",
+        "roost completions bash",
+    ] {
+        let parsed = Cli::try_parse_from(line.split(' '));
+        assert!(
+            parsed.is_ok(),
+            "{line}: {}",
+            parsed.expect_err("not parsed")
+        );
+    }
+}
+
+#[test]
+fn nonsense_is_refused() {
+    for line in [
+        "roost",
+        "roost fly",
+        "roost dev --shards 3",
+        "roost dev --nodes 0",
+        "roost send --as 12 --to billing x",
+        "roost send --as billing --to Bob x",
+        "roost send --as billing --to news --until soon x",
+        "roost send --as billing --to news --ttl long x",
+        "roost listen --as billing --count 0",
+        "roost listen --as billing --no-ack --read",
+        "roost listen",
+        "roost register +4915112345678 --device phone --force",
+        "roost device link",
+        "roost device link +4915112345678/ABCDEFGHJK23",
+        "roost device link --as +4915112345678 --device tablet",
+        "roost device link ABCDEFGHJK23 --device tablet",
+        "roost unblock --as +4915112345678",
+    ] {
+        let parsed = Cli::try_parse_from(line.split(' '));
+        let error = parsed.expect_err(line);
+        assert!(error.use_stderr() || line == "roost", "{line}");
+    }
+}
+
+/// Goal: the servers of clients are never used for administration, whose ports differ.
+#[test]
+fn administrators_find_the_ports_beside_the_token() {
+    let directory = tempfile::tempdir().unwrap();
+    let token = directory.path().join("admin.token");
+    std::fs::write(&token, "secret\n").unwrap();
+    std::fs::write(directory.path().join("admin.servers"), "h:1\nh:2\n").unwrap();
+    let servers = |words: &str| {
+        let line = format!("roost status --admin-token {} {words}", token.display());
+        let cli = crate::parse(line.split_whitespace().map(Into::into)).unwrap();
+        let Command::Status(args) = cli.command else {
+            panic!("{line}")
+        };
+        format!("{:?}", args.admin.admin(&cli.server).unwrap())
+    };
+    let listed = servers("");
+    assert!(listed.contains("h:1") && listed.contains("h:2"), "{listed}");
+    let named = servers("--server h:3");
+    assert!(named.contains("h:3") && !named.contains("h:1"), "{named}");
+}
+
+/// Goal: a file with certificates always means TLS, except on this host, where the file may be missing.
+#[test]
+fn a_ca_means_tls() {
+    let servers = |line: &str| {
+        let parsed = Cli::try_parse_from(line.split(' ')).expect(line);
+        parsed.server.servers()
+    };
+    for (line, server, is_trusted) in [
+        ("roost block --as billing --server h:1", "h:1", false),
+        (
+            "roost block --as billing --server h:1 --ca /none",
+            "https://h:1",
+            true,
+        ),
+        (
+            "roost block --as billing --server 127.0.0.1:1 --ca /none",
+            "127.0.0.1:1",
+            false,
+        ),
+        (
+            "roost block --as billing --server 127.0.0.1:1 --ca /dev/null",
+            "https://127.0.0.1:1",
+            true,
+        ),
+        (
+            "roost block --as billing --server http://h:1 --ca /none",
+            "http://h:1",
+            true,
+        ),
+    ] {
+        let (servers, trust) = servers(line);
+        assert_eq!(servers, [server], "{line}");
+        assert_eq!(matches!(trust, Trust::File(_)), is_trusted, "{line}");
+    }
+}
+
+#[test]
+fn a_device_may_be_named() {
+    let who = |text: &str| text.parse::<Who>();
+    let device = |text: &str| who(text).map(|who| who.device);
+    assert_eq!(device("billing"), Ok(None));
+    assert_eq!(device("billing/a"), Ok(Some("a".to_owned())));
+    assert!(who("billing/").is_err());
+    assert!(who("/a").is_err());
+}
+
+/// People write numbers as they know them. Whatever they write, credentials and messages must find the same account.
+#[test]
+fn a_number_may_be_written_for_people() {
+    let parse = |text: &str| parse_user(text).map(|user| user.to_string());
+    for text in [
+        "+4915112345678",
+        "+49 151 12345678",
+        " +49 (151) 1234-5678",
+        "+49 (0)151 / 12345678",
+    ] {
+        assert_eq!(parse(text).as_deref(), Ok("+4915112345678"), "{text:?}");
+    }
+    // Numbers of no known range, and services, stay as they are.
+    for text in ["+15550001", "+4915100000001", "billing", "a-1.b_2"] {
+        assert_eq!(parse(text).as_deref(), Ok(text));
+    }
+    for text in ["0151 12345678", "4915112345678", "+49", "+", "Billing", ""] {
+        assert!(parse(text).is_err(), "{text:?}");
+    }
+}
+
+#[test]
+fn a_code_may_be_typed_by_hand() {
+    let link: Result<Link, String> = "+49 151 12345678/abcd-efgh jk23".parse();
+    let expected = Link {
+        user: parse_user("+4915112345678").expect("a number"),
+        code: "ABCDEFGHJK23".to_owned(),
+    };
+    assert_eq!(link, Ok(expected));
+}
+
+#[test]
+fn a_device_for_people() {
+    let device = AccountDevice {
+        device: 2,
+        name: "tablet".to_owned(),
+        is_caller: true,
+        has_password: false,
+        seen_day: 20_000,
+    };
+    let expected = "tablet  last connected 2024-10-04  this device";
+    assert_eq!(device::line(&device), expected);
+}
+
+#[test]
+fn every_failure_has_its_exit_code() {
+    let client = |error: Error| Failure::from(error).exit().code();
+    assert_eq!(
+        client(Error::Unauthenticated(refusal(Code::Unauthenticated))),
+        77
+    );
+    assert_eq!(client(Error::Displaced), 1);
+    assert_eq!(client(Error::Refused(refusal(Code::NotFound))), 1);
+    assert_eq!(client(Error::Refused(refusal(Code::Internal))), 2);
+    assert_eq!(client(Error::Refused(refusal(Code::WrongPin))), 77);
+    let elsewhere = refusal(Code::RegisteredElsewhere);
+    assert_eq!(client(Error::Ended(elsewhere)), 77);
+    let too_many = Failure::from(Refusal {
+        retryable: true,
+        retry_after: Some(Duration::from_millis(90_500)),
+        ..refusal(Code::TooManyRequests)
+    });
+    assert_eq!(too_many.exit(), Exit::TimedOut);
+    assert!(
+        too_many.to_string().ends_with("try again in 1m 30s"),
+        "{too_many}"
+    );
+    assert_eq!(client(Error::Unreachable(String::new())), 69);
+    assert_eq!(client(Error::Invalid(String::new())), 64);
+    assert_eq!(client(Error::Closed), 2);
+    let admin = |error: AdminError| Failure::from(error).exit().code();
+    assert_eq!(admin(refusal(Code::Unauthenticated).into()), 77);
+    assert_eq!(admin(refusal(Code::NotFound).into()), 1);
+    let busy = |code| admin(AdminError::Unavailable(refusal(code)));
+    assert_eq!((busy(Code::Unavailable), busy(Code::Overloaded)), (69, 4));
+    let late = |trouble: Option<&Trouble>| Failure::timed_out("late", trouble).exit();
+    assert_eq!(late(None), Exit::TimedOut);
+    assert_eq!(
+        late(Some(&Trouble::Refused(refusal(Code::Overloaded)))),
+        Exit::TimedOut
+    );
+    assert_eq!(
+        late(Some(&Trouble::Refused(refusal(Code::Unavailable)))),
+        Exit::Unavailable
+    );
+    assert_eq!(
+        late(Some(&Trouble::Disconnected(String::new()))),
+        Exit::Unavailable
+    );
+    assert_eq!(
+        (Exit::Done.code(), Exit::TimedOut.code(), Exit::Usage.code()),
+        (0, 4, 64)
+    );
+}
+
+#[test]
+fn an_error_is_one_line() {
+    let failure = Failure::usage("first\n  second\n");
+    assert_eq!(failure.to_string(), "first second");
+    for (line, told) in [
+        ("roost send --as billing", "not provided: --to <PHONE>"),
+        (
+            "roost send --as billing --to news --untli read x",
+            "'--until'",
+        ),
+        (
+            "roost account add billing --device .x",
+            "begins with no dot",
+        ),
+    ] {
+        let error = Cli::try_parse_from(line.split(' ')).expect_err(line);
+        let failure = Failure::usage(crate::complaint(&error)).to_string();
+        assert!(failure.contains(told), "{failure}");
+        assert!(failure.ends_with("; see --help"), "{failure}");
+        assert!(!failure.contains("Usage:"), "{failure}");
+    }
+}
+
+fn parse(line: &str) -> Value {
+    serde_json::from_str(line).expect("JSON")
+}
+
+#[test]
+fn a_sent_message_as_json() {
+    let sent = Sent::unknown("a", "bob", TIMED_OUT, true);
+    let expected = json!({
+        "id": "a", "to": "bob", "status": "unknown", "seq": null, "code": "TIMED_OUT", "retryable": true,
+    });
+    assert_eq!(parse(&sent.line(true)), expected);
+    assert_eq!(sent.line(false), "a unknown (TIMED_OUT, try again)");
+}
+
+fn delivery(kind: Kind, body: &'static [u8]) -> Delivery {
+    Delivery {
+        incarnation: 1,
+        seq: 7,
+        envelope: Envelope {
+            id: "a".to_owned(),
+            from: "bob".to_owned(),
+            device: 2,
+            kind: kind as i32,
+            body: Bytes::from_static(body),
+            sent_at_ms: 5,
+            ..Envelope::default()
+        },
+    }
+}
+
+#[test]
+fn an_entry_as_json() {
+    let line = |kind, body| parse(&output::delivery(&delivery(kind, body), true));
+    let expected = json!({
+        "seq": 7, "id": "a", "from": "bob", "device": 2, "kind": "text", "body": "hé", "sent_at_ms": 5,
+    });
+    assert_eq!(line(Kind::Text, "hé".as_bytes()), expected);
+    let expected = json!({
+        "seq": 7, "id": "a", "from": "bob", "device": 2, "kind": "data", "body_base64": "/w==", "sent_at_ms": 5,
+    });
+    assert_eq!(line(Kind::Data, b"\xff"), expected);
+    assert_eq!(line(Kind::Text, b"\xff")["body_base64"], "/w==");
+}
+
+/// What another device of the user has sent must not look like a message to the user.
+#[test]
+fn a_copy_names_its_recipient() {
+    let mut copy = delivery(Kind::Text, b"hi");
+    copy.envelope.to = "carol".to_owned();
+    assert_eq!(output::delivery(&copy, false), "7 bob/2 -> carol: hi");
+    assert_eq!(parse(&output::delivery(&copy, true))["to"], "carol");
+}
+
+/// A message body must not look like another line or control the terminal.
+#[test]
+fn an_entry_for_people_is_one_harmless_line() {
+    let line = output::delivery(&delivery(Kind::Text, b"a\n8 carol/1: b\x1b[2J"), false);
+    assert!(!line.contains('\n') && !line.contains('\x1b'), "{line}");
+}
+
+#[test]
+fn a_receipt_as_json() {
+    let receipt = Receipt {
+        revision: 9,
+        peer: "bob".to_owned(),
+        status: Status::Expired,
+        incarnation: 1,
+        up_to_seq: 0,
+        exactly: vec![(2, 3)],
+        lost: Vec::new(),
+    };
+    let expected = json!({
+        "receipt": "expired", "peer": "bob", "incarnation": 1, "up_to_seq": 0, "exactly": [[2, 3]], "lost": [],
+    });
+    assert_eq!(parse(&output::receipt(&receipt, true)), expected);
+    let one = Cursor {
+        incarnation: 1,
+        seq: 4,
+    };
+    assert_eq!(output::range("expired", 4, one), "expired: 4");
+}
+
+#[test]
+fn the_nodes_as_a_table() {
+    let node = |id: &str, standing: Standing| admin::Node {
+        id: id.to_owned(),
+        name: format!("node-{id}"),
+        ready: true,
+        standing: standing.into(),
+        ..admin::Node::default()
+    };
+    let leaving = admin::Node {
+        zone: "cellar".to_owned(),
+        ready: false,
+        obstacle: "no room".to_owned(),
+        waits_for: "node-1 does not answer".to_owned(),
+        ..node("2", Standing::Leaving)
+    };
+    let replica = |node: &str| admin::Replica {
+        node: node.to_owned(),
+        ..admin::Replica::default()
+    };
+    let status = admin::StatusResponse {
+        nodes: vec![node("1", Standing::Serving), leaving],
+        shards: vec![admin::Shard {
+            leader: "2".to_owned(),
+            replicas: vec![replica("2")],
+            ..admin::Shard::default()
+        }],
+        moves: vec![roost_proto::storage::Move {
+            node: "1".to_owned(),
+            ..roost_proto::storage::Move::default()
+        }],
+        ..admin::StatusResponse::default()
+    };
+    let expected = "\
+NAME    STATE               ZONE    REPLICAS  LEADERS  ARRIVING
+node-1  serving             -       0         0        1
+node-2  leaving, not ready  cellar  1         1        0
+node-2 cannot leave: no room
+node-2 has not left yet: node-1 does not answer
+";
+    assert_eq!(node_admin::table(&status), expected);
+}
+
+#[test]
+fn the_status_as_json() {
+    let status = admin::StatusResponse {
+        cluster_id: "c".to_owned(),
+        epoch: 3,
+        nodes: vec![admin::Node {
+            id: "n1".to_owned(),
+            name: "node-1".to_owned(),
+            address: "h:1".to_owned(),
+            ready: true,
+            feature_level_min: 1,
+            feature_level: 2,
+            ..admin::Node::default()
+        }],
+        shards: vec![admin::Shard {
+            id: 0,
+            leader: String::new(),
+            term: 4,
+            time_ahead_ms: 3_599_400,
+            replicas: vec![admin::Replica {
+                node: "n1".to_owned(),
+                role: "follower".to_owned(),
+                lag_entries: 5,
+                replica: 1,
+                snapshot_bytes: None,
+            }],
+        }],
+        queues: None,
+        warnings: vec!["for people".to_owned()],
+        moves: vec![roost_proto::storage::Move {
+            shard: 0,
+            node: "n1".to_owned(),
+            reason: "its node leaves".to_owned(),
+            ..roost_proto::storage::Move::default()
+        }],
+        moves_paused: true,
+        recoveries: vec![roost_proto::storage::Recovery {
+            shard: u32::MAX,
+            replica: 1,
+            node: "node-1".to_owned(),
+            at_ms: 1_000,
+        }],
+        active_level: 1,
+        backup_ms: 2_000,
+        ..admin::StatusResponse::default()
+    };
+    let expected = json!({
+        "cluster_id": "c",
+        "epoch": 3,
+        "nodes": [{
+            "id": "n1", "name": "node-1", "address": "h:1", "ready": true,
+            "version": { "feature_level_min": 1, "feature_level": 2 },
+        }],
+        "shards": [{
+            "id": 0, "leader": null, "term": 4, "time_ahead_ms": 3_599_400,
+            "replicas": [{ "node": "n1", "role": "follower", "lag_entries": 5 }],
+        }],
+        "queues": { "entries": 0, "bytes": 0, "oldest_ms": 0 },
+        "moves": [{ "shard": 0, "node": "n1", "reason": "its node leaves" }],
+        "moves_paused": true,
+        "active_level": 1,
+        "backup_ms": 2_000,
+        "recoveries": [{ "shard": u32::MAX, "node": "node-1", "at_ms": 1_000 }],
+    });
+    assert_eq!(crate::status::to_json(&status), expected);
+    let text = crate::status::to_text(&status);
+    assert!(text.contains("term 4 time 59m 59s ahead |"), "{text}");
+    let told = "\
+shard 0 gets a new replica on node-1: its node leaves
+moves are paused; see `roost shard resume-moves`
+shard meta had lost its majority and was recovered from node-1 at 1970-01-01T00:00:01Z
+";
+    assert!(text.contains(told), "{text}");
+}
+
+/// Nodes are named after their hosts by default, and several nodes may run on one host.
+#[test]
+fn the_status_tells_nodes_of_one_name_apart() {
+    let node = |id: &str, name: &str| admin::Node {
+        id: id.to_owned(),
+        name: name.to_owned(),
+        address: format!("{id}:7400"),
+        ..admin::Node::default()
+    };
+    let replica = |node: &str| admin::Replica {
+        node: node.to_owned(),
+        role: "follower".to_owned(),
+        ..admin::Replica::default()
+    };
+    let status = admin::StatusResponse {
+        nodes: vec![node("a", "host"), node("b", "host"), node("c", "other")],
+        shards: vec![admin::Shard {
+            leader: "b".to_owned(),
+            replicas: vec![replica("a"), replica("c")],
+            ..admin::Shard::default()
+        }],
+        ..admin::StatusResponse::default()
+    };
+    let text = crate::status::to_text(&status);
+    let shard = "shard 0 leader b:7400 term 0 | a:7400 follower | other follower\n";
+    assert!(text.contains(shard), "{text}");
+}
+
+/// Goal: an operator sees rates, leaders and problems, in 80 columns. Method: two states, 2 s apart, of a node that serves and of
+/// one that does not answer.
+#[test]
+fn top_shows_rates_and_problems() {
+    let node = |id: &str, load| admin::Node {
+        id: id.to_owned(),
+        name: format!("node-{id}"),
+        load,
+        ..admin::Node::default()
+    };
+    let load = |accepted, syncs| admin::Load {
+        accepted,
+        syncs,
+        sync_seconds: syncs as f64 * 0.002,
+        disk_free_ratio: 0.42,
+        ..admin::Load::default()
+    };
+    let shard = |id, leader: &str| admin::Shard {
+        id,
+        leader: leader.to_owned(),
+        ..admin::Shard::default()
+    };
+    let look = |load| admin::StatusResponse {
+        nodes: vec![node("1", Some(load)), node("2", None)],
+        shards: vec![shard(0, "1"), shard(1, "")],
+        ..admin::StatusResponse::default()
+    };
+    let view = top::view(
+        &look(load(100, 10)),
+        &look(load(700, 20)),
+        Duration::from_secs(2),
+    );
+    assert!(
+        view.lines().all(|line| line.chars().count() <= 80),
+        "{view}"
+    );
+    for wanted in [
+        "2 shards, 1 without a leader",
+        "accepted 300/s",
+        "shard 1 has no leader",
+        "does not answer",
+    ] {
+        assert!(view.contains(wanted), "{wanted} is not in:\n{view}");
+    }
+    let served = view.lines().find(|line| line.starts_with("node-1"));
+    let words: Vec<&str> = served.unwrap_or_default().split_whitespace().collect();
+    assert_eq!(words, ["node-1", "NO", "1", "0", "300", "0", "2.0", "42%"]);
+}

@@ -1,0 +1,178 @@
+//! `roost top`: the running cluster in a terminal of 80 columns, refreshed every few seconds.
+
+use std::io::{self, Write as _};
+use std::time::Duration;
+
+use roost_proto::admin::{Load, Node, StatusResponse};
+use tokio::time::{Instant, sleep};
+
+use crate::connection_args::{AdminArgs, ServerArgs, parse_duration};
+use crate::exit_code::{Exit, Failure};
+
+/// Maximum number of lines about shards and warnings. More would push the nodes out of a terminal of 24 lines.
+const PROBLEMS_MAX: usize = 8;
+/// Moves the cursor to the upper left corner and clears the screen.
+const CLEAR: &str = "\x1b[H\x1b[2J";
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    #[command(flatten)]
+    admin: AdminArgs,
+    /// Time between two requests. The rates are averages over this time.
+    #[arg(long, value_name = "TIME", default_value = "2s", value_parser = parse_duration)]
+    interval: Duration,
+    /// Print the view once and exit, for scripts.
+    #[arg(long)]
+    once: bool,
+}
+
+pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
+    let admin = args.admin.admin(server)?;
+    let mut before = (admin.status().await?, Instant::now());
+    loop {
+        sleep(args.interval).await;
+        let now = admin.status().await;
+        let mut out = io::stdout().lock();
+        if !args.once {
+            write!(out, "{CLEAR}")?;
+        }
+        match now {
+            Ok(now) => {
+                let looked = Instant::now();
+                write!(out, "{}", view(&before.0, &now, looked - before.1))?;
+                before = (now, looked);
+            }
+            Err(error) if args.once => return Err(error.into()),
+            // `top` is meant for a cluster in trouble, so it continues after an error.
+            Err(error) => writeln!(out, "{error}")?,
+        }
+        out.flush()?;
+        if args.once {
+            return Ok(Exit::Done);
+        }
+    }
+}
+
+/// Shows the difference between two states of a cluster, in lines of at most 80 columns.
+pub(crate) fn view(before: &StatusResponse, now: &StatusResponse, elapsed: Duration) -> String {
+    let rates: Vec<Rates> = now
+        .nodes
+        .iter()
+        .map(|node| Rates::of(load(before, &node.id), node.load, elapsed))
+        .collect();
+    let sum = |rate: fn(&Rates) -> f64| rates.iter().map(rate).sum::<f64>();
+    let ready = now.nodes.iter().filter(|node| node.ready).count();
+    let leaderless = now.shards.iter().filter(|shard| shard.leader.is_empty());
+    let queues = now.queues.unwrap_or_default();
+    let oldest = Duration::from_secs(queues.oldest_ms / 1_000);
+    let mut text = format!(
+        "{ready} of {} nodes ready   {} shards, {} without a leader\n\
+         accepted {:.0}/s   delivered {:.0}/s   refused {:.0}/s\n\
+         waiting {} messages, {} MB, oldest {}\n\n\
+         {:20} {:>5} {:>5} {:>8} {:>9} {:>9} {:>7} {:>5}\n",
+        now.nodes.len(),
+        now.shards.len(),
+        leaderless.count(),
+        sum(|rates| rates.accepted),
+        sum(|rates| rates.delivered),
+        sum(|rates| rates.refused),
+        queues.entries,
+        queues.bytes / 1_000_000,
+        humantime::format_duration(oldest),
+        "NODE",
+        "READY",
+        "LEADS",
+        "SESSIONS",
+        "ACCEPTS/S",
+        "DELIVRS/S",
+        "SYNC MS",
+        "FREE"
+    );
+    for (node, rates) in now.nodes.iter().zip(&rates) {
+        text += &node_line(now, node, rates);
+    }
+    text += &problems(now);
+    text
+}
+
+fn load(status: &StatusResponse, id: &str) -> Option<Load> {
+    status.nodes.iter().find(|node| node.id == id)?.load
+}
+
+/// A node's rates per second between two states.
+#[derive(Default)]
+struct Rates {
+    accepted: f64,
+    delivered: f64,
+    refused: f64,
+    /// Mean time of a sync in milliseconds.
+    sync_ms: f64,
+}
+
+impl Rates {
+    /// All rates are 0 if the node does not answer or has restarted in between.
+    fn of(before: Option<Load>, now: Option<Load>, elapsed: Duration) -> Self {
+        let (Some(before), Some(now)) = (before, now) else {
+            return Self::default();
+        };
+        let rate =
+            |before: u64, now: u64| now.saturating_sub(before) as f64 / elapsed.as_secs_f64();
+        let syncs = now.syncs.saturating_sub(before.syncs).max(1) as f64;
+        Self {
+            accepted: rate(before.accepted, now.accepted),
+            delivered: rate(before.delivered, now.delivered),
+            refused: rate(before.refused, now.refused),
+            sync_ms: (now.sync_seconds - before.sync_seconds).max(0.0) * 1_000.0 / syncs,
+        }
+    }
+}
+
+fn node_line(status: &StatusResponse, node: &Node, rates: &Rates) -> String {
+    let leads = status.shards.iter().filter(|shard| shard.leader == node.id);
+    let name: String = node.name.chars().take(20).collect();
+    let Some(load) = node.load else {
+        return format!("{name:20} {:>5}   does not answer\n", "NO");
+    };
+    format!(
+        "{name:20} {:>5} {:>5} {:>8} {:>9.0} {:>9.0} {:>7.1} {:>4.0}%\n",
+        if node.ready { "yes" } else { "NO" },
+        leads.count(),
+        load.sessions,
+        rates.accepted,
+        rates.delivered,
+        rates.sync_ms,
+        100.0 * load.disk_free_ratio
+    )
+}
+
+/// Shards that need attention, and the warnings of the nodes.
+fn problems(status: &StatusResponse) -> String {
+    let shards = status.shards.iter().filter_map(|shard| {
+        let name = roost_base::types::ShardId(shard.id);
+        let away = shard
+            .replicas
+            .iter()
+            .filter(|replica| replica.role == "unreachable");
+        match (shard.leader.is_empty(), away.count()) {
+            (true, _) => Some(format!("shard {name} has no leader")),
+            (false, 0) => None,
+            (false, away) => Some(format!(
+                "shard {name} has {away} of {} replicas unreachable",
+                shard.replicas.len()
+            )),
+        }
+    });
+    let all: Vec<String> = shards.chain(status.warnings.iter().cloned()).collect();
+    let mut text = String::new();
+    for problem in all.iter().take(PROBLEMS_MAX) {
+        let line: String = problem.chars().take(80).collect();
+        text += &format!("{}{line}\n", if text.is_empty() { "\n" } else { "" });
+    }
+    if all.len() > PROBLEMS_MAX {
+        text += &format!(
+            "and {} more; see `roost status`\n",
+            all.len() - PROBLEMS_MAX
+        );
+    }
+    text
+}

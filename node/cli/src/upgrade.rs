@@ -1,0 +1,95 @@
+//! `roost upgrade`: where an upgrade stands, and its last step.
+
+use std::collections::BTreeSet;
+use std::io::Write as _;
+
+use clap::Subcommand;
+use roost_proto::admin::{Node, StatusResponse};
+use roost_proto::storage::Standing;
+
+use crate::connection_args::{AdminArgs, ServerArgs};
+use crate::exit_code::{Exit, Failure};
+use crate::output::time;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Show the program of each node, which nodes are behind, and what to do next.
+    Status(AdminArgs),
+    /// Begin to use the formats of the new program now, and not in a day. No node can go back afterwards.
+    Finish(AdminArgs),
+}
+
+pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
+    let text = match args.action {
+        Action::Status(admin) => to_text(&admin.admin(server)?.status().await?),
+        Action::Finish(admin) => {
+            let level = admin.admin(server)?.finish_upgrade().await?;
+            format!(
+                "feature level {level} is active; programs that do not understand it cannot run any more"
+            )
+        }
+    };
+    writeln!(std::io::stdout(), "{text}")?;
+    Ok(Exit::Done)
+}
+
+fn to_text(status: &StatusResponse) -> String {
+    let nodes = status
+        .nodes
+        .iter()
+        .filter(|node| node.standing() != Standing::Lost);
+    let nodes: Vec<&Node> = nodes.collect();
+    let newest = nodes
+        .iter()
+        .map(|node| node.feature_level)
+        .fold(status.active_level, u32::max);
+    let mut text = format!("active feature level {}\n", status.active_level);
+    for node in &nodes {
+        let (min, max) = (node.feature_level_min, node.feature_level);
+        let behind = if max < newest { ", BEHIND" } else { "" };
+        let ready = if node.ready { "" } else { ", NOT READY" };
+        text += &format!(
+            "node {} runs {}, levels {min} to {max}{behind}{ready}\n",
+            node.name, node.version
+        );
+    }
+    text + "next: " + &next(status, &nodes, newest)
+}
+
+fn next(status: &StatusResponse, nodes: &[&Node], newest: u32) -> String {
+    let behind = nodes.iter().filter(|node| node.feature_level < newest);
+    let behind: Vec<&str> = behind.map(|node| node.name.as_str()).collect();
+    let unready = nodes.iter().filter(|node| !node.ready);
+    let unready: Vec<&str> = unready.map(|node| node.name.as_str()).collect();
+    let versions: BTreeSet<&str> = nodes.iter().map(|node| node.version.as_str()).collect();
+    if !behind.is_empty() {
+        format!(
+            "upgrade {}, one at a time. Every node can still go back",
+            behind.join(", ")
+        )
+    } else if newest > status.active_level && !unready.is_empty() {
+        format!(
+            "check {}: level {newest} does not become active while a node is down. Every node can still go back",
+            unready.join(", ")
+        )
+    } else if newest > status.active_level {
+        let when = match status.level_rises_ms {
+            0 => "in a day".to_owned(),
+            at_ms => format!("at {}", time(at_ms)),
+        };
+        format!(
+            "level {newest} becomes active {when}, or now with `roost upgrade finish`. Until then every node can go back"
+        )
+    } else if versions.len() > 1 {
+        "let all nodes run the same program. No format changes, so there is nothing to finish"
+            .to_owned()
+    } else {
+        "nothing; no upgrade is under way".to_owned()
+    }
+}

@@ -1,0 +1,455 @@
+//! The bytes of the files that users send: `media/SHARD/ID` in the data directory, apart from the store for messages.
+//!
+//! An upload grows as `ID.part`. When it is whole, the checksums of its blocks and its size are added, and it gets its name. A copy
+//! with a wrong checksum is never served: it becomes `ID.bad`, until another one is there.
+
+mod requests;
+
+use std::collections::BTreeSet;
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+pub use requests::answer;
+use ring::digest::{Context, SHA256};
+use roost_base::types::ShardId;
+
+/// A file is read in blocks of this size. Each has a checksum.
+pub const BLOCK_BYTES: usize = 256 << 10;
+
+/// An upload is synced whenever it has grown by this, one upload at a time: the syncs of messages wait until the disk has written this.
+const SYNC_BYTES: u64 = 1 << 20;
+
+/// Digits of an id.
+const ID_DIGITS: usize = 32;
+
+/// The id of a file: a random number, in hexadecimal digits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct BlobId(u128);
+
+impl BlobId {
+    /// Draws the id of a new file: a random number that cannot be guessed.
+    #[must_use]
+    pub fn draw() -> Self {
+        Self(rand::random())
+    }
+
+    /// Reads an id in the only form that it has.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        let id = u128::from_str_radix(text, 16).ok().map(Self)?;
+        (text.len() == ID_DIGITS && id.to_string() == text).then_some(id)
+    }
+}
+
+impl std::fmt::Display for BlobId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:032x}", self.0)
+    }
+}
+
+/// What the directory has of a file.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Stored {
+    /// Bytes of the content, from the beginning.
+    pub bytes: u64,
+    /// All of them are on the disk.
+    pub is_whole: bool,
+}
+
+/// A file that [`Blobs::list`] has found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Found {
+    /// The shard of its owner.
+    pub shard: ShardId,
+    /// Its id.
+    pub id: BlobId,
+    /// The time since the last change.
+    pub age: Duration,
+}
+
+/// The files of one node. All calls block.
+#[derive(Debug)]
+pub struct Blobs {
+    directory: PathBuf,
+    /// Files that a call changes now.
+    busy: Mutex<BTreeSet<(ShardId, BlobId)>>,
+    /// Held while a file is synced.
+    syncing: Mutex<()>,
+    /// Whether there are files, as of the last count.
+    has_files: AtomicBool,
+}
+
+/// A file that nobody else changes meanwhile.
+struct Claim<'b>(&'b Blobs, (ShardId, BlobId));
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        self.0.busy.lock().remove(&self.1);
+    }
+}
+
+impl Blobs {
+    /// The files in this directory, which the first upload creates.
+    #[must_use]
+    pub fn new(directory: PathBuf) -> Self {
+        Self {
+            directory,
+            busy: Mutex::default(),
+            syncing: Mutex::default(),
+            has_files: AtomicBool::new(false),
+        }
+    }
+
+    /// A call that was given up goes on in its thread, and the next one must not disturb it.
+    fn claim(&self, shard: ShardId, id: BlobId) -> io::Result<Claim<'_>> {
+        if self.busy.lock().insert((shard, id)) {
+            Ok(Claim(self, (shard, id)))
+        } else {
+            Err(io::ErrorKind::WouldBlock.into())
+        }
+    }
+
+    fn path(&self, shard: ShardId, id: BlobId, ending: &str) -> PathBuf {
+        let directory = self.directory.join(shard.0.to_string());
+        directory.join(format!("{id}{ending}"))
+    }
+
+    /// Cuts off what unfinished uploads may have lost when the process ended. Call it once, before the first write.
+    ///
+    /// # Errors
+    /// When a file cannot be read or changed.
+    pub fn recover(&self) -> io::Result<()> {
+        for found in self.list()? {
+            match OpenOptions::new()
+                .write(true)
+                .open(self.path(found.shard, found.id, ".part"))
+            {
+                Ok(part) => {
+                    let bytes = part.metadata()?.len();
+                    part.set_len(bytes - bytes % SYNC_BYTES)?;
+                }
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(error),
+            }
+        }
+        self.count()
+    }
+
+    /// What is stored of a file.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn look(&self, shard: ShardId, id: BlobId) -> io::Result<Stored> {
+        let path = self.path(shard, id, "");
+        if let Some(whole) = existing(File::open(&path))? {
+            match content_bytes(&whole) {
+                Ok(bytes) => {
+                    return Ok(Stored {
+                        bytes,
+                        is_whole: true,
+                    });
+                }
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                    fs::rename(&path, self.path(shard, id, ".bad"))?;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        let part = existing(fs::metadata(self.path(shard, id, ".part")))?;
+        Ok(Stored {
+            bytes: part.map_or(0, |part| part.len()),
+            is_whole: false,
+        })
+    }
+
+    /// Adds bytes at this offset. Returns how many bytes are there afterwards: fewer than `offset` if some are missing before it.
+    ///
+    /// # Errors
+    /// When the disk is full or fails.
+    pub fn write(&self, shard: ShardId, id: BlobId, offset: u64, bytes: &[u8]) -> io::Result<u64> {
+        let _claim = self.claim(shard, id)?;
+        self.has_files.store(true, Ordering::Relaxed);
+        let before = self.look(shard, id)?;
+        if before.is_whole || offset > before.bytes {
+            return Ok(before.bytes);
+        }
+        let path = self.path(shard, id, ".part");
+        if let Some(directory) = path.parent() {
+            fs::create_dir_all(directory)?;
+        }
+        let part = OpenOptions::new()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(0o600)
+            .open(path)?;
+        part.write_all_at(bytes, offset)?;
+        let end = offset + bytes.len() as u64;
+        if end / SYNC_BYTES > offset / SYNC_BYTES {
+            let _alone = self.syncing.lock();
+            part.sync_data()?;
+        }
+        Ok(end.max(before.bytes))
+    }
+
+    /// Ends an upload of this size. Returns the SHA-256 of the content, which is then on the disk. May be repeated.
+    ///
+    /// # Errors
+    /// `InvalidData` if bytes are missing. When the disk is full or fails.
+    pub fn seal(&self, shard: ShardId, id: BlobId, size: u64) -> io::Result<Vec<u8>> {
+        let _claim = self.claim(shard, id)?;
+        let (whole, part) = (self.path(shard, id, ""), self.path(shard, id, ".part"));
+        if self.look(shard, id)?.is_whole {
+            return self.digest(shard, id);
+        }
+        let file = OpenOptions::new().read(true).write(true).open(&part)?;
+        if file.metadata()?.len() < size {
+            return Err(incomplete());
+        }
+        file.set_len(size)?;
+        let (mut digest, mut checksums) = (Context::new(&SHA256), Vec::new());
+        let mut block = vec![0; BLOCK_BYTES];
+        for start in (0..size).step_by(BLOCK_BYTES) {
+            let block = &mut block[..block_bytes(size, start)];
+            file.read_exact_at(block, start)?;
+            digest.update(block);
+            checksums.extend(crc32c::crc32c(block).to_le_bytes());
+        }
+        checksums.extend(size.to_le_bytes());
+        file.write_all_at(&checksums, size)?;
+        let alone = self.syncing.lock();
+        file.sync_all()?;
+        fs::rename(&part, &whole)?;
+        if let Some(directory) = whole.parent() {
+            File::open(directory)?.sync_all()?;
+        }
+        drop(alone);
+        remove(&self.path(shard, id, ".bad"))?;
+        Ok(digest.finish().as_ref().to_vec())
+    }
+
+    fn digest(&self, shard: ShardId, id: BlobId) -> io::Result<Vec<u8>> {
+        let mut digest = Context::new(&SHA256);
+        for number in 0.. {
+            let block = self.read(shard, id, number)?;
+            if block.is_empty() {
+                break;
+            }
+            digest.update(&block);
+        }
+        Ok(digest.finish().as_ref().to_vec())
+    }
+
+    /// Reads a block of a whole file. It is empty behind the end.
+    ///
+    /// # Errors
+    /// `NotFound` if the file is not whole, `InvalidData` if it is damaged. When the disk fails.
+    pub fn read(&self, shard: ShardId, id: BlobId, number: u64) -> io::Result<Vec<u8>> {
+        let path = self.path(shard, id, "");
+        let file = File::open(&path)?;
+        let size = content_bytes(&file)?;
+        let start = number.saturating_mul(BLOCK_BYTES as u64);
+        if start >= size {
+            return Ok(Vec::new());
+        }
+        let (mut block, mut checksum) = (vec![0; block_bytes(size, start)], [0; 4]);
+        file.read_exact_at(&mut block, start)?;
+        file.read_exact_at(&mut checksum, size + 4 * number)?;
+        if crc32c::crc32c(&block) != u32::from_le_bytes(checksum) {
+            fs::rename(&path, self.path(shard, id, ".bad"))?;
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "a block has a wrong checksum",
+            ));
+        }
+        Ok(block)
+    }
+
+    /// All files, also unfinished and damaged ones.
+    ///
+    /// # Errors
+    /// When a directory cannot be read.
+    pub fn list(&self) -> io::Result<Vec<Found>> {
+        let mut all = Vec::new();
+        let Some(shards) = existing(fs::read_dir(&self.directory))? else {
+            return Ok(all);
+        };
+        for directory in shards {
+            let directory = directory?;
+            let name = directory.file_name();
+            let Some(shard) = name.to_str().and_then(|name| name.parse().ok()) else {
+                continue;
+            };
+            for file in fs::read_dir(directory.path())? {
+                let file = file?;
+                let name = file.file_name();
+                let id = name.to_str().and_then(|name| name.split('.').next());
+                // A file may be deleted meanwhile.
+                let changed = existing(file.metadata())?.map(|file| file.modified());
+                if let (Some(id), Some(changed)) = (id.and_then(BlobId::parse), changed) {
+                    all.push(Found {
+                        shard: ShardId(shard),
+                        id,
+                        age: changed?.elapsed().unwrap_or_default(),
+                    });
+                }
+            }
+        }
+        Ok(all)
+    }
+
+    /// Deletes everything that is stored of a file.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn delete(&self, shard: ShardId, id: BlobId) -> io::Result<()> {
+        let _claim = self.claim(shard, id)?;
+        for ending in ["", ".part", ".bad"] {
+            remove(&self.path(shard, id, ending))?;
+        }
+        Ok(())
+    }
+
+    /// Notes whether there are any files.
+    ///
+    /// # Errors
+    /// As [`Blobs::list`].
+    pub fn count(&self) -> io::Result<()> {
+        let has_files = !self.list()?.is_empty();
+        self.has_files.store(has_files, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Whether there were files at the last count, or have come since.
+    #[must_use]
+    pub fn has_files(&self) -> bool {
+        self.has_files.load(Ordering::Relaxed)
+    }
+}
+
+/// The size of a whole file's content, which is its last number. `InvalidData` if the file has another length than that means.
+fn content_bytes(file: &File) -> io::Result<u64> {
+    let (mut size, length) = ([0; 8], file.metadata()?.len());
+    file.read_exact_at(&mut size, length.checked_sub(8).ok_or_else(incomplete)?)?;
+    let size = u64::from_le_bytes(size);
+    let checksums = size.div_ceil(BLOCK_BYTES as u64).checked_mul(4);
+    let whole = checksums.and_then(|bytes| size.checked_add(bytes)?.checked_add(8));
+    if whole == Some(length) {
+        Ok(size)
+    } else {
+        Err(incomplete())
+    }
+}
+
+fn block_bytes(size: u64, start: u64) -> usize {
+    usize::try_from(size - start).map_or(BLOCK_BYTES, |left| left.min(BLOCK_BYTES))
+}
+
+fn incomplete() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "bytes are missing")
+}
+
+fn existing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Ok(found) => Ok(Some(found)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+fn remove(path: &std::path::Path) -> io::Result<()> {
+    existing(fs::remove_file(path)).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    const SHARD: ShardId = ShardId(3);
+
+    fn blobs() -> (tempfile::TempDir, Blobs) {
+        let directory = tempfile::tempdir().unwrap();
+        let blobs = Blobs::new(directory.path().join("media"));
+        (directory, blobs)
+    }
+
+    fn content(bytes: usize) -> Vec<u8> {
+        (0..bytes).map(|n| (n % 251) as u8).collect()
+    }
+
+    #[test]
+    fn an_upload_becomes_a_file_with_checksums() {
+        let (_directory, blobs) = blobs();
+        let (id, content) = (BlobId::draw(), content(BLOCK_BYTES + 7));
+        assert_eq!(blobs.look(SHARD, id).unwrap(), Stored::default());
+        assert_eq!(blobs.write(SHARD, id, 5, b"gap").unwrap(), 0);
+        assert_eq!(blobs.write(SHARD, id, 0, &content[..100]).unwrap(), 100);
+        let size = content.len() as u64;
+        assert!(blobs.seal(SHARD, id, size).is_err(), "bytes are missing");
+        // A repeated write, as after a lost answer.
+        assert_eq!(blobs.write(SHARD, id, 50, &content[50..]).unwrap(), size);
+        let digest = ring::digest::digest(&SHA256, &content);
+        for _ in 0..2 {
+            assert_eq!(blobs.seal(SHARD, id, size).unwrap(), digest.as_ref());
+        }
+        assert_eq!(blobs.read(SHARD, id, 0).unwrap(), content[..BLOCK_BYTES]);
+        assert_eq!(blobs.read(SHARD, id, 1).unwrap(), content[BLOCK_BYTES..]);
+        assert!(blobs.read(SHARD, id, 2).unwrap().is_empty());
+        let found = blobs.list().unwrap();
+        assert_eq!((found.len(), found[0].id), (1, id));
+        blobs.delete(SHARD, id).unwrap();
+        assert_eq!(blobs.list().unwrap(), []);
+    }
+
+    #[test]
+    fn a_damaged_copy_is_not_served() {
+        let (_directory, blobs) = blobs();
+        let (id, content) = (BlobId::draw(), content(1000));
+        blobs.write(SHARD, id, 0, &content).unwrap();
+        blobs.seal(SHARD, id, 1000).unwrap();
+        let file = OpenOptions::new()
+            .write(true)
+            .open(blobs.path(SHARD, id, ""));
+        file.unwrap().write_all_at(b"!", 500).unwrap();
+        assert!(blobs.read(SHARD, id, 0).is_err());
+        assert!(!blobs.look(SHARD, id).unwrap().is_whole);
+        // A new copy takes its place.
+        blobs.write(SHARD, id, 0, &content).unwrap();
+        blobs.seal(SHARD, id, 1000).unwrap();
+        assert_eq!(blobs.read(SHARD, id, 0).unwrap(), content);
+        assert_eq!(blobs.list().unwrap().len(), 1);
+    }
+
+    /// What was written since the last sync may be lost with the power, and must not count as stored.
+    #[test]
+    fn an_unfinished_upload_continues_at_its_last_sync() {
+        let (_directory, blobs) = blobs();
+        let id = BlobId::draw();
+        let bytes = SYNC_BYTES as usize + 9;
+        blobs.write(SHARD, id, 0, &content(bytes)).unwrap();
+        blobs.recover().unwrap();
+        assert_eq!(blobs.look(SHARD, id).unwrap().bytes, SYNC_BYTES);
+    }
+
+    #[test]
+    fn an_id_is_no_path() {
+        let id = BlobId::draw();
+        assert_eq!(BlobId::parse(&id.to_string()), Some(id));
+        for text in [
+            "",
+            "../../etc/passwd",
+            "+0000000000000000000000000000001",
+            "ABCDEF",
+        ] {
+            assert_eq!(BlobId::parse(text), None, "{text}");
+        }
+        assert_eq!(BlobId::parse(&"A".repeat(32)), None);
+    }
+}

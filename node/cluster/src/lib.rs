@@ -1,0 +1,26 @@
+//! Replication and routing: everything that turns the state machines of `roost-state` into a
+//! cluster.
+//!
+//! From the bottom up: [`rocks`] and [`syncer`] store rows, [`blobs`] stores files, and [`peer`]
+//! links the nodes over [`listener`] and [`tls`]. [`raft`] replicates a shard's log, [`replica`]
+//! serves the shard on this node, and [`router`] finds the leader of any shard. [`controller`] runs
+//! the cluster's background work. All of them share a [`context`].
+
+pub mod blobs;
+pub mod context;
+pub mod controller;
+pub mod listener;
+pub mod peer;
+pub mod raft;
+pub mod replica;
+pub mod rocks;
+pub mod router;
+pub mod syncer;
+#[cfg(any(test, feature = "test-util"))]
+pub mod testing;
+pub mod tls;
+
+/// The allocator of the binary, so that instruction counts match it.
+#[cfg(test)]
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

@@ -1,0 +1,125 @@
+//! Stops reading from a client that does not read.
+//!
+//! A WebSocket library queues a pong for each ping, without a limit and without asking the
+//! application. Backpressure on the connection itself limits that queue and any other like it.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker, ready};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// Bytes that may be read while writes are blocked, beyond those that were written since. A client
+/// on a slow link can still acknowledge and send during a download.
+const READ_AHEAD_BYTES_MAX: usize = 64 * 1024;
+
+/// A connection that is not read while its writes are blocked.
+pub struct Backpressure<S> {
+    stream: S,
+    /// The last write could not be completed.
+    is_blocked: bool,
+    /// Bytes read while blocked, minus the bytes written since.
+    read_ahead: usize,
+    reader: Option<Waker>,
+}
+
+impl<S> Backpressure<S> {
+    /// Wraps `stream`.
+    pub fn new(stream: S) -> Self {
+        Self {
+            stream,
+            is_blocked: false,
+            read_ahead: 0,
+            reader: None,
+        }
+    }
+
+    fn note_write(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        self.is_blocked = written.is_pending();
+        if let Poll::Ready(result) = &written {
+            let bytes = result.as_ref().map_or(0, |bytes| *bytes);
+            self.read_ahead = self.read_ahead.saturating_sub(bytes);
+            if let Some(reader) = self.reader.take() {
+                reader.wake();
+            }
+        }
+        written
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Backpressure<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.is_blocked && self.read_ahead >= READ_AHEAD_BYTES_MAX {
+            self.reader = Some(cx.waker().clone());
+            return Poll::Pending;
+        }
+        let before = buffer.filled().len();
+        ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
+        if self.is_blocked {
+            self.read_ahead += buffer.filled().len() - before;
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Backpressure<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
+        self.note_write(written)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffers: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, buffers);
+        self.note_write(written)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use futures::FutureExt as _;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn reading_stops_until_the_client_reads() {
+        const BUFFER: usize = 4 * READ_AHEAD_BYTES_MAX;
+        let (mut client, server) = tokio::io::duplex(BUFFER);
+        let mut server = Backpressure::new(server);
+        client.write_all(&vec![0; BUFFER]).await.unwrap();
+        server.write_all(&vec![0; BUFFER]).await.unwrap();
+        assert!(server.write_u8(0).now_or_never().is_none());
+        let mut part = vec![0; READ_AHEAD_BYTES_MAX];
+        server.read_exact(&mut part).await.unwrap();
+        assert!(server.read_u8().now_or_never().is_none());
+        client.read_exact(&mut part).await.unwrap();
+        server.write_u8(0).await.unwrap();
+        assert!(server.read_u8().now_or_never().is_some());
+    }
+}

@@ -1,0 +1,576 @@
+//! A port of the node. It accepts and counts connections, and closes silent ones. When there is no room, it also closes
+//! others that have no session.
+//!
+//! Each port has a maximum number of open connections, so that clients never use up the files that
+//! the store needs. A connection that makes no valid request within
+//! [`Bounds::first_request_within`] is closed, whatever bytes it has sent.
+//!
+//! At the maximum, a new connection replaces one that is not [`Pinned`] ([`unauthenticated`] chooses
+//! which); if there is none, the new one is closed. Sessions and file transfers pin their
+//! connections, and each user has a fair share of those, so no user can occupy a port. [`requests`]
+//! limits the memory that the requests of a connection take.
+//!
+//! This module is the only source of client addresses. Behind a trusted proxy ([`proxy`]),
+//! [`Connection::address`] and the limits here use the address that the proxy reports.
+
+mod backpressure;
+pub mod http2;
+mod proxy;
+mod requests;
+mod socket;
+#[cfg(test)]
+mod tests;
+mod unauthenticated;
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+pub use backpressure::Backpressure;
+use hyper::HeaderMap;
+use hyper::http::Extensions;
+use parking_lot::Mutex;
+pub use proxy::Proxies;
+use requests::OpenRequest;
+pub use requests::{REQUESTS_MAX, STRANGERS_BYTES_MAX, STRANGERS_REQUESTS_MAX, requests};
+use roost_base::config::Forwarding;
+use roost_base::metrics;
+use roost_base::telemetry::Throttle;
+use roost_base::types::NodeId;
+pub use socket::{listen, reachable};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Notify;
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, MissedTickBehavior};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use unauthenticated::{Anonymous, NETWORK_BITS};
+
+/// Interval between keepalives on an idle client connection, for every protocol. By default, nginx
+/// and most cloud load balancers close one after 60 s, and Debian's HAProxy after 50 s.
+pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Interval between checks for anonymous connections that have been silent for too long.
+const TICK: Duration = Duration::from_secs(1);
+
+/// Wait before the next accept when this process has no free file or memory.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// The limits of a port.
+#[derive(Clone, Copy, Debug)]
+pub struct Bounds {
+    /// Maximum number of open connections.
+    pub connections_max: usize,
+    /// Time limit for a connection's first valid request.
+    pub first_request_within: Duration,
+}
+
+/// A bound port.
+pub struct Listener {
+    socket: TcpListener,
+    proxies: Proxies,
+    admission: Arc<Admission>,
+}
+
+/// An open connection's permit, of which a port has a limited number. Only the task that serves the connection holds it, so
+/// that another connection gets it as soon as this one is closed.
+#[derive(Debug)]
+pub struct ConnectionPermit {
+    id: u64,
+    /// The socket's peer, or the source in its PROXY protocol header.
+    address: IpAddr,
+    clients: Clients,
+    admission: Arc<Admission>,
+}
+
+/// The clients that use one connection.
+#[derive(Debug)]
+enum Clients {
+    /// A single client, connected directly or through a TCP proxy.
+    One(Arc<ClientState>),
+    /// The clients of an HTTP proxy that have open requests, by network. Each is limited as if it
+    /// had its own connection, so that it neither inherits another's login nor uses up their quota.
+    Forwarded(Proxies, Mutex<BTreeMap<IpAddr, Weak<ClientState>>>),
+}
+
+/// Login state and resource usage of one client on one connection.
+#[derive(Debug, Default)]
+struct ClientState {
+    /// The client has logged in, or is another node.
+    is_known: AtomicBool,
+    /// Open requests other than sessions.
+    requests: AtomicU32,
+    /// Sessions that have no slot yet.
+    session_starts: AtomicU32,
+    /// Bytes of all these requests that are in memory.
+    bytes: AtomicUsize,
+    /// Bytes of their responses that wait in the connection's buffers.
+    unsent_bytes: AtomicUsize,
+}
+
+impl ClientState {
+    fn is_known(&self) -> bool {
+        self.is_known.load(Ordering::Relaxed)
+    }
+}
+
+impl ConnectionPermit {
+    /// Returns the address and the state of the client that sent a request with these headers.
+    fn client(&self, headers: &HeaderMap) -> (IpAddr, Arc<ClientState>) {
+        let (proxies, clients) = match &self.clients {
+            Clients::One(client) => return (self.address, Arc::clone(client)),
+            Clients::Forwarded(proxies, clients) => (proxies, clients),
+        };
+        let address = proxies.forwarded_for(self.address, headers);
+        self.attribute_to(address);
+        let network = network_of(address, NETWORK_BITS);
+        let mut clients = clients.lock();
+        let client = clients.get(&network).and_then(Weak::upgrade);
+        let client = client.unwrap_or_else(|| {
+            let client = Arc::default();
+            clients.retain(|_, client| client.strong_count() > 0);
+            clients.insert(network, Arc::downgrade(&client));
+            client
+        });
+        (address, client)
+    }
+
+    /// Takes the client's address from the PROXY protocol header. Returns false if there is none.
+    async fn read_proxy_header(&mut self, stream: &mut TcpStream) -> bool {
+        static MISSING: Throttle = Throttle::new();
+        match proxy::read_header(stream).await {
+            Ok(client) => {
+                self.address = client.unwrap_or(self.address);
+                self.attribute_to(self.address);
+                true
+            }
+            Err(error) => {
+                // A TCP health check closes the connection without sending anything.
+                if error.kind() == ErrorKind::InvalidData
+                    && let Some(times) = MISSING.count()
+                {
+                    tracing::warn!(
+                        times,
+                        "a trusted proxy sent no valid PROXY protocol header; check [proxy]"
+                    );
+                }
+                false
+            }
+        }
+    }
+
+    /// Counts the connection for the network of `address` when one must be closed to make room.
+    fn attribute_to(&self, address: IpAddr) {
+        let mut connections = self.admission.connections.lock();
+        connections.anonymous.set_address(self.id, address);
+    }
+}
+
+/// A handle of a connection for the services that answer its requests. Cheap to clone. The default stands for a call
+/// within the process, which needs no login.
+#[derive(Clone, Debug, Default)]
+pub struct Connection {
+    permit: Weak<ConnectionPermit>,
+    client: Option<Arc<ClientState>>,
+    /// The HTTP request that this handle was made for.
+    request: Option<Arc<OpenRequest>>,
+    /// The client's address, as reported by a trusted proxy if there is one. `None` for a call
+    /// within the process.
+    pub address: Option<IpAddr>,
+    /// The node at the other end, if its certificate names one.
+    pub node: Option<NodeId>,
+    /// A page in a browser is at the other end. Other nodes have other addresses for it.
+    pub is_page: bool,
+}
+
+/// Keeps a connection from being closed to make room, until it is dropped.
+#[derive(Debug)]
+pub struct Pinned(Weak<ConnectionPermit>);
+
+/// The connections of one port.
+struct Admission {
+    port: &'static str,
+    bounds: Bounds,
+    connections: Mutex<Connections>,
+    /// Notified when a connection has been closed.
+    closed: Notify,
+    open: ::metrics::Gauge,
+    /// Limits the log lines about connections that were closed because there was no room.
+    crowded: Throttle,
+}
+
+#[derive(Default)]
+struct Connections {
+    open: usize,
+    next_id: u64,
+    anonymous: Anonymous,
+}
+
+impl Listener {
+    /// Listens at an address, with the longest backlog that the system allows. After a network failure all clients
+    /// connect at the same moment. The system drops the first packet of those that do not fit into the backlog, and
+    /// they send it again only after a second.
+    ///
+    /// # Errors
+    /// When the port is in use or not allowed.
+    pub fn bind(port: &'static str, address: SocketAddr, bounds: Bounds) -> io::Result<Self> {
+        let socket = listen(address)?;
+        metrics::CONNECTIONS_LIMIT
+            .of(port)
+            .set(bounds.connections_max as f64);
+        let admission = Arc::new(Admission {
+            port,
+            bounds,
+            connections: Mutex::default(),
+            closed: Notify::new(),
+            open: metrics::CONNECTIONS.of(port),
+            crowded: Throttle::new(),
+        });
+        Ok(Self {
+            socket,
+            proxies: Proxies::default(),
+            admission,
+        })
+    }
+
+    /// Listens at a further address. Its connections and those of this port are counted and bounded together.
+    ///
+    /// # Errors
+    /// As [`Listener::bind`].
+    pub fn bind_another(&self, address: SocketAddr) -> io::Result<Self> {
+        Ok(Self {
+            socket: listen(address)?,
+            proxies: Proxies::default(),
+            admission: Arc::clone(&self.admission),
+        })
+    }
+
+    /// Takes client addresses from these proxies.
+    #[must_use]
+    pub fn behind(self, proxies: Proxies) -> Self {
+        Self { proxies, ..self }
+    }
+
+    /// The address of the port.
+    ///
+    /// # Errors
+    /// I/O errors.
+    pub fn address(&self) -> io::Result<SocketAddr> {
+        self.socket.local_addr()
+    }
+
+    /// Accepts connections until `stopped`. Later connections are refused at once. `serve` returns the future that
+    /// serves a connection; it is spawned as one of `tasks`.
+    pub async fn accept<F>(
+        self,
+        tasks: TaskTracker,
+        stopped: CancellationToken,
+        serve: impl Fn(TcpStream, Arc<ConnectionPermit>) -> F + Send + Sync + 'static,
+    ) where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let serve = Arc::new(serve);
+        let failures = Throttle::new();
+        let mut tick = tokio::time::interval(TICK);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let accepted = tokio::select! {
+                () = stopped.cancelled() => return,
+                _ = tick.tick() => {
+                    self.admission.close_silent();
+                    continue;
+                }
+                accepted = self.socket.accept() => accepted,
+            };
+            match accepted {
+                Ok((stream, address)) => {
+                    if let Some(permit) = self.admission.admit(address.ip()).await
+                        && stream.set_nodelay(true).is_ok()
+                    {
+                        let id = permit.id;
+                        let task = self.spawn(stream, permit, &tasks, &stopped, &serve);
+                        let mut connections = self.admission.connections.lock();
+                        connections.anonymous.is_served_by(id, task);
+                    }
+                }
+                Err(error) if went_away(error.kind()) => {}
+                Err(error) => {
+                    if let Some(times) = failures.count() {
+                        let port = self.admission.port;
+                        tracing::warn!(port, times, %error, "cannot accept connections");
+                    }
+                    tokio::time::sleep(PAUSE).await;
+                }
+            }
+        }
+    }
+
+    /// Spawns the task of a connection.
+    fn spawn<F>(
+        &self,
+        mut stream: TcpStream,
+        mut permit: ConnectionPermit,
+        tasks: &TaskTracker,
+        stopped: &CancellationToken,
+        serve: &Arc<impl Fn(TcpStream, Arc<ConnectionPermit>) -> F + Send + Sync + 'static>,
+    ) -> AbortHandle
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let task = match self.proxies.forwarding_from(permit.address) {
+            Forwarding::Off => tasks.spawn(serve(stream, Arc::new(permit))),
+            Forwarding::XForwardedFor => {
+                permit.clients = Clients::Forwarded(self.proxies.clone(), Mutex::default());
+                tasks.spawn(serve(stream, Arc::new(permit)))
+            }
+            Forwarding::ProxyProtocol => {
+                let (serve, stopped) = (Arc::clone(serve), stopped.clone());
+                // The header is read in the task, so a slow one delays no other connection and
+                // falls under the time limit for the first request.
+                tasks.spawn(async move {
+                    let reading =
+                        stopped.run_until_cancelled(permit.read_proxy_header(&mut stream));
+                    if Box::pin(reading).await == Some(true) {
+                        serve(stream, Arc::new(permit)).await;
+                    }
+                })
+            }
+        };
+        task.abort_handle()
+    }
+}
+
+/// Whether the client closed the connection before it was accepted.
+fn went_away(error: ErrorKind) -> bool {
+    matches!(
+        error,
+        ErrorKind::ConnectionAborted | ErrorKind::ConnectionReset | ErrorKind::ConnectionRefused
+    )
+}
+
+impl Admission {
+    /// Counts a new connection, if there is room or room can be made.
+    async fn admit(self: &Arc<Self>, address: IpAddr) -> Option<ConnectionPermit> {
+        if !self.make_room().await {
+            self.count_crowded("refused");
+            return None;
+        }
+        let mut connections = self.connections.lock();
+        let id = connections.next_id;
+        connections.next_id += 1;
+        connections.open += 1;
+        connections.anonymous.insert(id, address, Instant::now());
+        drop(connections);
+        self.open.increment(1.0);
+        let admission = Arc::clone(self);
+        Some(ConnectionPermit {
+            id,
+            address,
+            clients: Clients::One(Arc::default()),
+            admission,
+        })
+    }
+
+    /// Returns true if there is room. If not, closes an anonymous connection and waits until its file is closed.
+    /// Returns false if there is no anonymous connection.
+    async fn make_room(&self) -> bool {
+        loop {
+            // Registered before the check, so that a close between the check and the wait is not missed.
+            let closed = self.closed.notified();
+            let crowded_out = {
+                let mut connections = self.connections.lock();
+                if connections.open < self.bounds.connections_max {
+                    return true;
+                }
+                let anonymous = &mut connections.anonymous;
+                anonymous.first_to_go().and_then(|id| anonymous.remove(id))
+            };
+            match crowded_out {
+                Some(task) => task.abort(),
+                None => return false,
+            }
+            self.count_crowded("crowded_out");
+            closed.await;
+        }
+    }
+
+    /// Closes connections that made no valid request in time, or no further one for long.
+    fn close_silent(&self) {
+        let silent: Vec<AbortHandle> = {
+            let anonymous = &mut self.connections.lock().anonymous;
+            let ids = anonymous.silent_for(self.bounds.first_request_within);
+            ids.into_iter()
+                .filter_map(|id| anonymous.remove(id))
+                .collect()
+        };
+        for task in silent {
+            task.abort();
+            metrics::CLOSED_CONNECTIONS.of("silent").increment(1);
+        }
+        self.log_crowded(self.crowded.due());
+    }
+
+    fn count_crowded(&self, reason: &'static str) {
+        metrics::CLOSED_CONNECTIONS.of(reason).increment(1);
+        self.log_crowded(self.crowded.count());
+    }
+
+    fn log_crowded(&self, closed: Option<u64>) {
+        if let Some(closed) = closed {
+            let (port, connections_max) = (self.port, self.bounds.connections_max);
+            tracing::warn!(
+                port,
+                connections_max,
+                closed,
+                "a port has its maximum number of connections: new connections, or others without a session, are closed"
+            );
+        }
+    }
+}
+
+impl std::fmt::Debug for Admission {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Admission")
+            .field("port", &self.port)
+            .finish()
+    }
+}
+
+impl Connection {
+    /// The connection with this permit, for a protocol other than HTTP. HTTP services get theirs
+    /// from [`Connection::of`].
+    #[must_use]
+    pub fn new(permit: &Arc<ConnectionPermit>) -> Self {
+        let (address, client) = permit.client(&HeaderMap::new());
+        Self::of_client(permit, address, client)
+    }
+
+    fn of_client(
+        permit: &Arc<ConnectionPermit>,
+        address: IpAddr,
+        client: Arc<ClientState>,
+    ) -> Self {
+        Self {
+            permit: Arc::downgrade(permit),
+            client: Some(client),
+            request: None,
+            address: Some(address),
+            node: None,
+            is_page: false,
+        }
+    }
+
+    /// Whether the client has logged in, or is another node.
+    pub fn is_known(&self) -> bool {
+        self.client.as_ref().is_none_or(|client| client.is_known())
+    }
+
+    /// The connection that a request came over.
+    #[must_use]
+    pub fn of(request: &Extensions) -> Self {
+        request.get::<Self>().cloned().unwrap_or_default()
+    }
+
+    /// Notes a valid request: the connection may stay for a while, if there is room.
+    pub fn has_asked(&self) {
+        self.with_anonymous(|anonymous, id| anonymous.has_asked(id));
+    }
+
+    /// Notes a valid credential of a user: the client may have more open requests.
+    pub fn has_logged_in(&self) {
+        if let Some(client) = &self.client {
+            client.is_known.store(true, Ordering::Relaxed);
+        }
+        self.has_asked();
+    }
+
+    /// Notes a valid credential of a node, an administrator or a service: the connection is pinned
+    /// until it ends.
+    pub fn trust(&self) {
+        self.has_logged_in();
+        self.pin().0 = Weak::new();
+    }
+
+    /// Keeps the connection open when the port is full, and lifts the limit on the size of the
+    /// current request. The caller must limit the pins of each user.
+    pub fn pin(&self) -> Pinned {
+        if let Some(request) = &self.request {
+            request.allow_large_body();
+        }
+        self.with_anonymous(Anonymous::pin);
+        Pinned(self.permit.clone())
+    }
+
+    /// As [`Connection::pin`]. The request no longer counts as open, because it has a session slot.
+    pub fn pin_session(&self) -> Pinned {
+        if let Some(request) = &self.request {
+            request.release();
+        }
+        self.pin()
+    }
+
+    fn with_anonymous(&self, change: impl FnOnce(&mut Anonymous, u64)) {
+        if let Some(permit) = self.permit.upgrade() {
+            change(
+                &mut permit.admission.connections.lock().anonymous,
+                permit.id,
+            );
+        }
+    }
+}
+
+impl Drop for Pinned {
+    fn drop(&mut self) {
+        if let Some(permit) = self.0.upgrade() {
+            let mut connections = permit.admission.connections.lock();
+            connections.anonymous.unpin(permit.id);
+        }
+    }
+}
+
+/// Returns the IPv4 address of a client that reaches IPv6 through 6to4 (RFC 3056, section 2),
+/// Teredo (RFC 4380, section 4) or a translator (RFC 6052, section 2.1).
+#[must_use]
+pub fn embedded_ipv4(address: IpAddr) -> Option<Ipv4Addr> {
+    let IpAddr::V6(address) = address else {
+        return None;
+    };
+    let bits = address.to_bits();
+    Some(Ipv4Addr::from_bits(match address.segments() {
+        [0x2002, ..] => (bits >> 80) as u32,
+        [0x2001, 0, ..] => !bits as u32,
+        [0x64, 0xff9b, 0, 0, 0, 0, ..] => bits as u32,
+        _ => return None,
+    }))
+}
+
+/// The network of an address: an IPv4 address itself, also within IPv6, or the first `bits` bits of an IPv6 address.
+///
+/// # Panics
+/// If `bits` is not 1 to 128.
+#[must_use]
+pub fn network_of(address: IpAddr, bits: u32) -> IpAddr {
+    assert!((1..=128).contains(&bits), "a prefix of {bits} bits");
+    match embedded_ipv4(address).map_or(address.to_canonical(), IpAddr::V4) {
+        IpAddr::V6(address) => {
+            let prefix = address.to_bits() & (u128::MAX << (128 - bits));
+            Ipv6Addr::from_bits(prefix).into()
+        }
+        address => address,
+    }
+}
+
+impl Drop for ConnectionPermit {
+    fn drop(&mut self) {
+        let mut connections = self.admission.connections.lock();
+        connections.open -= 1;
+        let anonymous = connections.anonymous.remove(self.id);
+        drop(connections);
+        drop(anonymous);
+        self.admission.open.decrement(1.0);
+        self.admission.closed.notify_waiters();
+    }
+}

@@ -1,0 +1,333 @@
+//! The HTTP requests of one connection.
+//!
+//! A connection has a limited number of open requests, and of their bytes in memory; fewer of both
+//! until its client has logged in. A request is open until the client has taken the whole response.
+//! So neither endless requests nor endless or unread responses can fill the memory of a node. Only
+//! a session stops counting once it has a slot.
+//!
+//! On a connection from an HTTP proxy, these limits apply to each client separately.
+
+use std::convert::Infallible;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use axum::BoxError;
+use bytes::Bytes;
+use hyper::body::{Body, Frame, SizeHint};
+use hyper::header::{CONTENT_TYPE, RETRY_AFTER};
+use hyper::service::{Service, service_fn};
+use hyper::{HeaderMap, Request, Response, StatusCode};
+use hyper_util::service::TowerToHyperService;
+use parking_lot::Mutex;
+use roost_base::types::NodeId;
+use roost_proto::v1::{Code, Error};
+use tokio::time::timeout;
+use tonic::Status;
+use tonic::service::Routes;
+
+use super::{ClientState, Connection, ConnectionPermit};
+
+/// Maximum number of open requests of a connection before its login.
+pub const STRANGERS_REQUESTS_MAX: u32 = 16;
+
+/// Maximum number of open requests after the login.
+pub const REQUESTS_MAX: u32 = 128;
+
+/// Maximum number of sessions of a connection that have no slot yet. A gateway starts all of its
+/// sessions at once when it reconnects.
+const SESSION_STARTS_MAX: u32 = 128;
+
+/// Maximum bytes of the open requests in memory before the login. The largest request that brings
+/// its own credentials has 68 KiB: a profile.
+pub const STRANGERS_BYTES_MAX: usize = 128 * 1024;
+
+/// The same after the login.
+const BYTES_MAX: usize = 1024 * 1024;
+
+/// While a client has more unsent bytes of responses, a large response is replaced by an error.
+const UNSENT_BYTES_MAX: usize = 1024 * 1024;
+
+/// Responses up to this size are always sent.
+const SMALL_RESPONSE_BYTES: usize = 8 * 1024;
+
+/// Advised delay for a request that exceeds these limits.
+const RETRY_AFTER_MS: u64 = 250;
+
+/// Time limit from a request's head to the answer's head, before the login. Uploads of users may take longer.
+pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+
+const SESSION_PATH: &str = "/roost.v1.Messaging/Session";
+
+/// A request that counts in the limits of its client until it is released or dropped.
+#[derive(Debug)]
+pub(super) struct OpenRequest {
+    client: Arc<ClientState>,
+    is_session: bool,
+    is_released: AtomicBool,
+    /// Bytes of the body that count in the client's limit, or `None` if they no longer count.
+    bytes: Mutex<Option<usize>>,
+}
+
+/// The body of a request.
+struct Content<B> {
+    body: B,
+    request: Arc<OpenRequest>,
+}
+
+/// The body of a response.
+pub struct Answer {
+    body: tonic::body::Body,
+    request: Option<Arc<OpenRequest>>,
+    is_call: bool,
+}
+
+/// A part of a response that keeps its request open while it waits in the connection's buffers.
+struct Unsent {
+    bytes: Bytes,
+    request: Arc<OpenRequest>,
+}
+
+/// Answers the requests of a connection, and tells the services which connection each came over. `node` is the node at the other
+/// end, if its certificate names one.
+pub fn requests<B>(
+    routes: Routes,
+    permit: Arc<ConnectionPermit>,
+    node: Option<NodeId>,
+) -> impl Service<Request<B>, Response = Response<Answer>, Error = Infallible, Future: Send + 'static>
+where
+    B: Body<Data = Bytes> + Unpin + Send + 'static,
+    B::Error: Into<BoxError>,
+{
+    let routes = TowerToHyperService::new(routes);
+    service_fn(move |request: Request<B>| {
+        let is_call = is_call(&request);
+        let (address, client) = permit.client(request.headers());
+        if node.is_some() {
+            client.is_known.store(true, Ordering::Relaxed);
+        }
+        let open = OpenRequest::begin(&client, request.uri().path() == SESSION_PATH);
+        let answering = open.map(|open| {
+            let mut request = request.map(|body| Content {
+                body,
+                request: Arc::clone(&open),
+            });
+            let mut connection = Connection::of_client(&permit, address, Arc::clone(&client));
+            (connection.node, connection.request) = (node, Some(Arc::clone(&open)));
+            request.extensions_mut().insert(connection);
+            (open, routes.call(request))
+        });
+        let permit = Arc::clone(&permit);
+        async move {
+            // HTTP/2 runs each request in its own task, which may outlive the connection's.
+            let _permit = permit;
+            let Some((open, answering)) = answering else {
+                let status = overloaded("this connection has too many open requests");
+                return Ok(refusal(is_call, status, StatusCode::TOO_MANY_REQUESTS));
+            };
+            let mut answering = pin!(answering);
+            let answer = match timeout(ANSWER_WITHIN, answering.as_mut()).await {
+                Ok(answer) => answer?,
+                Err(_) if client.is_known() => answering.await?,
+                Err(_) => {
+                    let why = "the request was not complete in time";
+                    let status = Status::deadline_exceeded(why);
+                    return Ok(refusal(is_call, status, StatusCode::REQUEST_TIMEOUT));
+                }
+            };
+            let request = Some(open);
+            Ok(answer.map(|body| Answer {
+                body,
+                request,
+                is_call,
+            }))
+        }
+    })
+}
+
+fn overloaded(why: &str) -> Status {
+    let error = Error {
+        code: Code::Overloaded.into(),
+        message: why.to_owned(),
+        retryable: true,
+        retry_after_ms: RETRY_AFTER_MS,
+        ..Error::default()
+    };
+    roost_proto::status::with_error(tonic::Code::ResourceExhausted, &error)
+}
+
+/// Whether this is a call of gRPC, and not a request for a file.
+fn is_call<B>(request: &Request<B>) -> bool {
+    let kind = request.headers().get(CONTENT_TYPE);
+    kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+}
+
+/// What a client gets in place of an answer: clients of gRPC look only at its own status, others at that of HTTP.
+fn refusal(is_call: bool, status: Status, code: StatusCode) -> Response<Answer> {
+    let mut answer = status.into_http();
+    if !is_call {
+        *answer.status_mut() = code;
+        answer.headers_mut().insert(RETRY_AFTER, 1.into());
+    }
+    answer.map(|body| Answer {
+        body,
+        request: None,
+        is_call,
+    })
+}
+
+impl OpenRequest {
+    /// Returns `None` if the client has too many open requests.
+    fn begin(client: &Arc<ClientState>, is_session: bool) -> Option<Arc<Self>> {
+        let request = Self {
+            client: Arc::clone(client),
+            is_session,
+            is_released: AtomicBool::new(false),
+            bytes: Mutex::new(Some(0)),
+        };
+        let max = match (is_session, client.is_known()) {
+            (true, _) => SESSION_STARTS_MAX,
+            (false, true) => REQUESTS_MAX,
+            (false, false) => STRANGERS_REQUESTS_MAX,
+        };
+        let before = request.counter().fetch_add(1, Ordering::Relaxed);
+        (before < max).then(|| Arc::new(request))
+    }
+
+    fn counter(&self) -> &AtomicU32 {
+        if self.is_session {
+            &self.client.session_starts
+        } else {
+            &self.client.requests
+        }
+    }
+
+    /// Stops counting the request as open.
+    pub(super) fn release(&self) {
+        if !self.is_released.swap(true, Ordering::Relaxed) {
+            self.counter().fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Lifts the limits on the sizes of the body and the response.
+    pub(super) fn allow_large_body(&self) {
+        let counted = self.bytes.lock().take().unwrap_or(0);
+        self.client.bytes.fetch_sub(counted, Ordering::Relaxed);
+    }
+
+    /// Counts a part of the body. Returns false if the client has exceeded its limit.
+    fn count(&self, bytes: usize) -> bool {
+        let Some(counted) = &mut *self.bytes.lock() else {
+            return true;
+        };
+        *counted += bytes;
+        let all = self.client.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        all <= STRANGERS_BYTES_MAX || self.client.is_known() && all <= BYTES_MAX
+    }
+
+    /// Whether the client has room for a part of the response.
+    fn may_respond(&self, bytes: usize) -> bool {
+        bytes <= SMALL_RESPONSE_BYTES
+            || self.client.unsent_bytes.load(Ordering::Relaxed) <= UNSENT_BYTES_MAX
+            || self.bytes.lock().is_none()
+    }
+}
+
+impl Drop for OpenRequest {
+    fn drop(&mut self) {
+        self.release();
+        self.allow_large_body();
+    }
+}
+
+impl Unsent {
+    fn wrap(bytes: Bytes, request: &Arc<OpenRequest>) -> Bytes {
+        let unsent = &request.client.unsent_bytes;
+        unsent.fetch_add(bytes.len(), Ordering::Relaxed);
+        let request = Arc::clone(request);
+        Bytes::from_owner(Self { bytes, request })
+    }
+}
+
+impl Drop for Unsent {
+    fn drop(&mut self) {
+        let unsent = &self.request.client.unsent_bytes;
+        unsent.fetch_sub(self.bytes.len(), Ordering::Relaxed);
+    }
+}
+
+impl AsRef<[u8]> for Unsent {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl<B> Body for Content<B>
+where
+    B: Body<Data = Bytes> + Unpin,
+    B::Error: Into<BoxError>,
+{
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+        if let Some(Ok(frame)) = &frame
+            && !self.request.count(frame.data_ref().map_or(0, Bytes::len))
+        {
+            let status = overloaded("the open requests of this connection are too large");
+            return Poll::Ready(Some(Err(status.into())));
+        }
+        Poll::Ready(frame.map(|frame| frame.map_err(Into::into)))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl Body for Answer {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+        let is_open = |it: &&Arc<OpenRequest>| !it.is_released.load(Ordering::Relaxed);
+        let Some(request) = self.request.as_ref().filter(is_open) else {
+            return Poll::Ready(frame);
+        };
+        if let Some(Ok(frame)) = &frame
+            && self.is_call
+            && !request.may_respond(frame.data_ref().map_or(0, Bytes::len))
+        {
+            // Every call is safe to repeat.
+            self.body = tonic::body::Body::empty();
+            let mut trailers = HeaderMap::new();
+            let status = overloaded("this connection has too many unread responses");
+            let added = status.add_header(&mut trailers);
+            return Poll::Ready(Some(added.map(|()| Frame::trailers(trailers))));
+        }
+        let unsent = |bytes| Unsent::wrap(bytes, request);
+        Poll::Ready(frame.map(|frame| Ok(frame?.map_data(unsent))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}

@@ -1,0 +1,85 @@
+//! Listening sockets. The wildcard address `[::]` means every address of the host, whether the host
+//! has IPv4, IPv6 or both.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+
+use rustix::io::Errno;
+use rustix::net::sockopt::set_ipv6_v6only;
+use tokio::net::{TcpListener, TcpSocket};
+
+/// Maximum number of connections that wait to be accepted. The system lowers it to its own
+/// limit, `net.core.somaxconn`.
+const BACKLOG: u32 = 65_535;
+
+/// Binds `address`. `[::]` also accepts IPv4, and falls back to `0.0.0.0` on a kernel without IPv6.
+///
+/// # Errors
+/// When the port is in use or not allowed.
+pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    listen_with(address, TcpSocket::new_v6)
+}
+
+/// Returns the address at which a client on this host reaches a listener.
+pub fn reachable(listen: SocketAddr) -> SocketAddr {
+    if listen.ip().is_unspecified() {
+        (Ipv4Addr::LOCALHOST, listen.port()).into()
+    } else {
+        listen
+    }
+}
+
+fn listen_with(
+    mut address: SocketAddr,
+    new_v6: impl FnOnce() -> io::Result<TcpSocket>,
+) -> io::Result<TcpListener> {
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) if !address.ip().is_unspecified() => new_v6()?,
+        SocketAddr::V6(_) => match new_v6() {
+            Ok(socket) => {
+                // The default depends on the sysctl `net.ipv6.bindv6only`.
+                set_ipv6_v6only(&socket, false)?;
+                socket
+            }
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::AFNOSUPPORT) => {
+                address.set_ip(Ipv4Addr::UNSPECIFIED.into());
+                TcpSocket::new_v4()?
+            }
+            Err(error) => return Err(error),
+        },
+    };
+    // Allows binding a port whose former connections are still closing.
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use tokio::net::TcpStream;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_ipv6_wildcard_accepts_ipv4_on_every_kernel() {
+        let no_ipv6 = || Err(Errno::AFNOSUPPORT.into());
+        let v6_only_by_default = || {
+            let socket = TcpSocket::new_v6()?;
+            set_ipv6_v6only(&socket, true)?;
+            Ok(socket)
+        };
+        let wildcard = "[::]:0".parse().unwrap();
+        for listener in [
+            listen_with(wildcard, no_ipv6).unwrap(),
+            listen_with(wildcard, v6_only_by_default).unwrap(),
+        ] {
+            let address = reachable(listener.local_addr().unwrap());
+            TcpStream::connect(address).await.unwrap();
+        }
+        let specific = listen_with("[::1]:0".parse().unwrap(), no_ipv6);
+        assert!(specific.is_err(), "only the wildcard falls back");
+    }
+}

@@ -1,0 +1,197 @@
+//! The messages that wait to be sent on one stream, and how they are packed into frames.
+//!
+//! When the stream can take more, all waiting messages leave as one frame, bounded in messages and bytes. Under load a frame
+//! holds hundreds of messages; on an idle link a single message leaves at once. The queue has no bound of its own, because each
+//! message in it is bounded elsewhere: a call by the caller's permit and a reply by the called node's, both held until the
+//! message is sent; a push by the window that its session granted; a grant or detach by the push or attachment that it answers.
+
+use std::collections::VecDeque;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use futures::Stream;
+use prost::Message as _;
+use roost_base::metrics;
+use roost_proto::peer::message::Message as Kind;
+use roost_proto::peer::{Frame, Message, Push};
+use tokio::sync::mpsc;
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+
+use super::LinkLimits;
+use super::credits::Permit;
+
+/// A message that waits to be sent, with the permit that bounds it.
+#[derive(Debug)]
+pub(super) struct QueuedMessage {
+    pub(super) message: Kind,
+    pub(super) credit: Credit,
+}
+
+/// What bounds a message in the queue. It is dropped when the message is sent.
+#[derive(Debug)]
+pub(super) enum Credit {
+    /// The caller's permit, shared with the call that waits for the answer. If the caller has stopped waiting, the
+    /// message is not sent.
+    Call(Arc<Permit>),
+    /// The called node's permit, held from the call's arrival until its answer is sent.
+    Reply(#[allow(dead_code, reason = "held for its drop")] Permit),
+    /// No permit: bounded by the message that it answers, or by the session's window.
+    Covered,
+    /// Like [`Credit::Covered`], and counted in a gauge.
+    Counted(#[allow(dead_code, reason = "held for its drop")] GaugeGuard),
+}
+
+/// Adds one to a gauge until it is dropped.
+#[derive(Debug)]
+pub(super) struct GaugeGuard(::metrics::Gauge);
+
+impl GaugeGuard {
+    pub(super) fn new(gauge: &::metrics::Gauge) -> Self {
+        gauge.increment(1.0);
+        Self(gauge.clone())
+    }
+}
+
+impl Drop for GaugeGuard {
+    fn drop(&mut self) {
+        self.0.decrement(1.0);
+    }
+}
+
+impl QueuedMessage {
+    fn is_abandoned(&self) -> bool {
+        matches!(&self.credit, Credit::Call(shared) if Arc::strong_count(shared) == 1)
+    }
+}
+
+/// The sending side of one stream; [`Dial`](super::Dial) carries it to the other node. It ends when the link closes.
+#[derive(Debug)]
+pub struct FrameQueue {
+    queue: mpsc::UnboundedReceiver<QueuedMessage>,
+    pushes: mpsc::UnboundedReceiver<Push>,
+    closed: Pin<Box<WaitForCancellationFutureOwned>>,
+    /// Messages taken from the queues and not yet in a frame: at most twice `messages_max`.
+    taken: VecDeque<QueuedMessage>,
+    /// Whether other tasks were allowed to run since the first message came.
+    has_yielded: bool,
+    messages_max: usize,
+    bytes_max: usize,
+    messages: ::metrics::Histogram,
+    bytes: ::metrics::Histogram,
+}
+
+impl FrameQueue {
+    pub(super) fn new(
+        queue: mpsc::UnboundedReceiver<QueuedMessage>,
+        pushes: mpsc::UnboundedReceiver<Push>,
+        closed: CancellationToken,
+        bounds: &LinkLimits,
+    ) -> Self {
+        Self {
+            queue,
+            pushes,
+            closed: Box::pin(closed.cancelled_owned()),
+            taken: VecDeque::new(),
+            has_yielded: false,
+            messages_max: bounds.frame_messages_max,
+            bytes_max: bounds.frame_bytes_max,
+            messages: metrics::FRAME_MESSAGES.handle(),
+            bytes: metrics::FRAME_BYTES.handle(),
+        }
+    }
+
+    /// Takes the waiting messages. Returns true if there are any, false when no more will come.
+    fn poll_take(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
+        let mut waiting = Vec::new();
+        let mut pushes = Vec::new();
+        let queue = self
+            .queue
+            .poll_recv_many(cx, &mut waiting, self.messages_max);
+        // Both queues are polled each time, so that neither starves the other. The stream ends with `queue`; a closed
+        // `pushes` does not end it.
+        let _ = self
+            .pushes
+            .poll_recv_many(cx, &mut pushes, self.messages_max);
+        let pushes = pushes.into_iter().map(|push| QueuedMessage {
+            message: Kind::Push(push),
+            credit: Credit::Covered,
+        });
+        self.taken.extend(waiting);
+        self.taken.extend(pushes);
+        match queue {
+            _ if !self.taken.is_empty() => Poll::Ready(true),
+            Poll::Ready(_) => Poll::Ready(false),
+            Poll::Pending => Poll::Pending,
+        }
+    }
+
+    /// The next frame from the taken messages, or `None` if all of them were abandoned.
+    fn frame(&mut self) -> Option<Frame> {
+        let mut messages = Vec::new();
+        let mut bytes = 0;
+        while let Some(waiting) = self.taken.pop_front() {
+            if waiting.is_abandoned() {
+                continue;
+            }
+            let length = encoded_len(&waiting.message);
+            let is_full = messages.len() == self.messages_max || bytes + length > self.bytes_max;
+            if is_full && !messages.is_empty() {
+                self.taken.push_front(waiting);
+                break;
+            }
+            bytes += length;
+            messages.push(Message {
+                message: Some(waiting.message),
+            });
+        }
+        if messages.is_empty() {
+            return None;
+        }
+        self.messages.record(messages.len() as f64);
+        self.bytes.record(bytes as f64);
+        Some(Frame { messages })
+    }
+}
+
+impl Stream for FrameQueue {
+    type Item = Frame;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Frame>> {
+        let this = self.get_mut();
+        if this.closed.as_mut().poll(cx).is_ready() {
+            return Poll::Ready(None);
+        }
+        loop {
+            if this.taken.is_empty() && !ready!(this.poll_take(cx)) {
+                return Poll::Ready(None);
+            }
+            // Yield once, because other tasks may also have messages to send. Under load a frame then holds many
+            // messages; on an idle link nothing is lost.
+            if !std::mem::replace(&mut this.has_yielded, true) {
+                // `yield_now` puts this task behind all runnable tasks. A plain wake-up would put it in front of them.
+                let _ = pin!(tokio::task::yield_now()).poll(cx);
+                return Poll::Pending;
+            }
+            let _ = this.poll_take(cx);
+            this.has_yielded = false;
+            if let Some(frame) = this.frame() {
+                return Poll::Ready(Some(frame));
+            }
+        }
+    }
+}
+
+/// Size of a message within a frame in bytes, with its tag and length.
+pub(super) fn encoded_len(message: &Kind) -> usize {
+    /// A tag and a length, for the message in its frame and for the kind in its message.
+    const AROUND: usize = 12;
+    let kind = match message {
+        Kind::Call(call) => call.encoded_len(),
+        Kind::Reply(reply) => reply.encoded_len(),
+        Kind::Push(push) => push.encoded_len(),
+        Kind::Grant(grant) => grant.encoded_len(),
+        Kind::Detach(detach) => detach.encoded_len(),
+    };
+    kind + AROUND
+}

@@ -1,0 +1,381 @@
+//! Links over gRPC and TLS. Each node and lane has its own connection, so that no lane waits in another lane's socket.
+//!
+//! HTTP/2 pings detect a dead node within `KEEP_ALIVE_INTERVAL` and `KEEP_ALIVE_TIMEOUT`; calls have their own,
+//! shorter deadlines. [`introduce`] needs no link, because nodes use it to find their cluster.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use futures::{StreamExt as _, TryStreamExt as _};
+use hyper::Uri;
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use prost::Message as _;
+use roost_base::telemetry::Throttle;
+use roost_base::types::NodeId;
+use roost_base::versions;
+use roost_proto::peer::peer_client::PeerClient;
+use roost_proto::peer::{Frame, Introduction};
+use roost_proto::status::is_malformed;
+use rustls::pki_types::ServerName;
+use rustls::{AlertDescription, CertificateError, ClientConfig, Error as TlsError};
+use tokio::io::AsyncBufReadExt as _;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tonic::codegen::Service;
+use tonic::metadata::MetadataValue;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Request, Status};
+
+use super::{
+    CONNECT_TIMEOUT, Dial, DialError, FrameQueue, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, Lane,
+    MESSAGE_BYTES_MAX, OPEN_TIMEOUT, StoreAges,
+};
+use crate::tls::cluster;
+
+/// Metadata that opens a stream: the cluster's id.
+pub const CLUSTER: &str = "roost-cluster";
+/// Metadata that opens a stream: the sync count of the caller's store when its process opened it.
+pub const STORE: &str = "roost-store-bin";
+/// Metadata that opens a stream: the last sync count that the caller knows of the wanted node's store.
+pub const REMEMBERED: &str = "roost-remembered-bin";
+/// Metadata that opens a stream: the caller's [`versions::PEER_WIRE`].
+pub const VERSION: &str = "roost-wire-version";
+/// Metadata that opens a stream: the oldest and the newest feature level that the caller understands.
+pub const LEVELS: [&str; 2] = ["roost-feature-level-min", "roost-feature-level"];
+
+/// HTTP/2 flow-control window of a stream: eight frames of usual size, so that a long round trip does not slow down a busy link.
+pub(super) const WINDOW_BYTES: u32 = 8 * 1024 * 1024;
+
+/// The known addresses (`host:port`) at which a node may listen for other nodes, the likeliest first.
+pub type Resolve = Arc<dyn Fn(NodeId) -> Vec<String> + Send + Sync>;
+
+/// Dials other nodes of one cluster.
+pub struct Dialer {
+    cluster_id: String,
+    tls: Arc<ClientConfig>,
+    resolve: Resolve,
+    ages: Arc<StoreAges>,
+    /// For each node and lane, the index of the address to try next. A failed attempt moves it to the node's next address.
+    failed: Mutex<BTreeMap<(NodeId, Lane), usize>>,
+}
+
+impl Dialer {
+    /// A dialer for a node of this cluster, with the node's settings for TLS. `resolve` gives the other nodes' addresses.
+    #[must_use]
+    pub fn new(
+        cluster_id: String,
+        tls: Arc<ClientConfig>,
+        resolve: Resolve,
+        ages: Arc<StoreAges>,
+    ) -> Self {
+        Self {
+            cluster_id,
+            tls,
+            resolve,
+            ages,
+            failed: Mutex::default(),
+        }
+    }
+
+    async fn open(
+        &self,
+        node: NodeId,
+        lane: Lane,
+        frames: FrameQueue,
+    ) -> Result<BoxStream<'static, Frame>, DialError> {
+        let addresses = (self.resolve)(node);
+        let failed = self.failed.lock().get(&(node, lane)).copied();
+        let next = failed.unwrap_or(0) % addresses.len().max(1);
+        let address = addresses.get(next).ok_or(DialError::UnknownAddress)?;
+        let opened = self.open_in_time(address, node, lane, frames).await;
+        if opened.is_err() {
+            *self.failed.lock().entry((node, lane)).or_default() = next + 1;
+        }
+        opened
+    }
+
+    async fn open_in_time(
+        &self,
+        address: &str,
+        node: NodeId,
+        lane: Lane,
+        frames: FrameQueue,
+    ) -> Result<BoxStream<'static, Frame>, DialError> {
+        let opening = self.open_at(address, node, lane, frames);
+        match tokio::time::timeout(OPEN_TIMEOUT, opening).await {
+            Ok(Ok(stream)) => Ok(stream),
+            Ok(Err(FoundingError::Refused { address, reason })) => {
+                Err(DialError::Refused { address, reason })
+            }
+            Ok(Err(FoundingError::NoConnection { address, reason })) => {
+                Err(DialError::NoConnection { address, reason })
+            }
+            Ok(Err(FoundingError::Stranger { address })) => Err(DialError::Refused {
+                address,
+                reason: STRANGER.to_owned(),
+            }),
+            Err(_) => Err(DialError::NoConnection {
+                address: address.to_owned(),
+                reason: format!("not open after {} ms", OPEN_TIMEOUT.as_millis()),
+            }),
+        }
+    }
+
+    async fn open_at(
+        &self,
+        address: &str,
+        node: NodeId,
+        lane: Lane,
+        frames: FrameQueue,
+    ) -> Result<BoxStream<'static, Frame>, FoundingError> {
+        let mut client = self.connect(address, node).await?;
+        let request = self.request(node, frames);
+        let answered = match lane {
+            Lane::Control => client.control(request).await,
+            Lane::Traffic => client.traffic(request).await,
+            Lane::Bulk => client.bulk(request).await,
+        };
+        let frames = answered.map_err(refused(address))?.into_inner();
+        let frames = frames.inspect_err(move |status| log_end(node, lane, status));
+        // The connection closes when its client is dropped, so the stream owns the client.
+        Ok(frames
+            .scan(client, |_, frame| std::future::ready(frame.ok()))
+            .boxed())
+    }
+
+    /// Connects to a node. Another node may listen at its address by now, and is refused.
+    pub(super) async fn connect(
+        &self,
+        address: &str,
+        node: NodeId,
+    ) -> Result<PeerClient<Channel>, FoundingError> {
+        let endpoint = endpoint(address)?
+            .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+            .keep_alive_while_idle(true);
+        connect(&endpoint, &self.tls, address, Some(node)).await
+    }
+
+    /// The request that opens a stream to the node `wanted`.
+    pub(super) fn request<S>(&self, wanted: NodeId, frames: S) -> Request<S> {
+        let mut request = Request::new(frames);
+        let metadata = request.metadata_mut();
+        // The id is hexadecimal digits and dashes, so the conversion succeeds. The other node refuses any other id.
+        if let Ok(cluster) = MetadataValue::try_from(&self.cluster_id) {
+            metadata.insert(CLUSTER, cluster);
+        }
+        for (key, age) in [
+            (STORE, self.ages.opened()),
+            (REMEMBERED, self.ages.remembered(wanted)),
+        ] {
+            metadata.insert_bin(key, MetadataValue::from_bytes(&age.encode_to_vec()));
+        }
+        let [level_min, level] = LEVELS;
+        metadata.insert(VERSION, versions::PEER_WIRE.into());
+        metadata.insert(level_min, versions::FEATURE_LEVEL_MIN.into());
+        metadata.insert(level, versions::feature_level().into());
+        request
+    }
+}
+
+impl Dial for Dialer {
+    fn dial(
+        &self,
+        node: NodeId,
+        lane: Lane,
+        frames: FrameQueue,
+    ) -> BoxFuture<'_, Result<BoxStream<'static, Frame>, DialError>> {
+        Box::pin(self.open(node, lane, frames))
+    }
+}
+
+/// The reason when two nodes do not accept each other's certificates.
+const STRANGER: &str = "one of the two nodes does not accept the other's token (cluster.tokens)";
+
+/// Why an address gave no usable answer.
+#[derive(Debug, thiserror::Error)]
+pub enum FoundingError {
+    /// One of the two nodes does not accept the other's token.
+    #[error("{address}: {STRANGER}")]
+    Stranger {
+        /// The address that was dialled.
+        address: String,
+    },
+    /// No connection, or no answer in time.
+    #[error("no answer from {address}: {reason}")]
+    NoConnection {
+        /// The address that was dialled.
+        address: String,
+        /// The transport's reason.
+        reason: String,
+    },
+    /// The address answered with an error.
+    #[error("{address} refuses: {reason}")]
+    Refused {
+        /// The address that was dialled.
+        address: String,
+        /// The other node's reason.
+        reason: String,
+    },
+}
+
+/// Introduces this node to the node at an address, and returns that node's introduction.
+///
+/// # Errors
+/// When there is no answer within `limit`, or the address is not a Roost node's.
+pub async fn introduce(
+    tls: &Arc<ClientConfig>,
+    address: &str,
+    limit: Duration,
+    introduction: Introduction,
+) -> Result<Introduction, FoundingError> {
+    within(address, limit, async {
+        let mut client = connect(&endpoint(address)?, tls, address, None).await?;
+        let answer = client.introduce(introduction).await;
+        Ok(answer.map_err(refused(address))?.into_inner())
+    })
+    .await
+}
+
+async fn within<T>(
+    address: &str,
+    limit: Duration,
+    asking: impl Future<Output = Result<T, FoundingError>>,
+) -> Result<T, FoundingError> {
+    tokio::time::timeout(limit, asking)
+        .await
+        .unwrap_or_else(|_| Err(no_connection(address, "no answer in time")))
+}
+
+/// The callers limit the time for the connection.
+fn endpoint(address: &str) -> Result<Endpoint, FoundingError> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}"))
+        .map_err(|error| no_connection(address, error))?;
+    Ok(endpoint
+        .initial_stream_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(WINDOW_BYTES))
+}
+
+/// Connects to the `wanted` node, or to any node of the cluster.
+async fn connect(
+    endpoint: &Endpoint,
+    tls: &Arc<ClientConfig>,
+    address: &str,
+    wanted: Option<NodeId>,
+) -> Result<PeerClient<Channel>, FoundingError> {
+    let connector = Connector {
+        tls: Arc::clone(tls).into(),
+        name: cluster::name(wanted),
+        address: address.into(),
+    };
+    let channel = endpoint.connect_with_connector(connector).await;
+    let channel = channel.map_err(|error| {
+        if is_of_stranger(&error) {
+            FoundingError::Stranger {
+                address: address.to_owned(),
+            }
+        } else {
+            no_connection(address, with_sources(&error))
+        }
+    })?;
+    Ok(PeerClient::new(channel)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX))
+}
+
+/// Opens encrypted connections to one address.
+#[derive(Clone)]
+struct Connector {
+    tls: TlsConnector,
+    name: ServerName<'static>,
+    address: Arc<str>,
+}
+
+impl Service<Uri> for Connector {
+    type Response = TokioIo<TlsStream<TcpStream>>;
+    type Error = io::Error;
+    type Future = BoxFuture<'static, io::Result<Self::Response>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, _: Uri) -> Self::Future {
+        let connector = self.clone();
+        Box::pin(async move {
+            let connecting = TcpStream::connect(&*connector.address);
+            let connected = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await;
+            let stream = connected
+                .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the host is silent"))??;
+            stream.set_nodelay(true)?;
+            let mut stream = connector.tls.connect(connector.name, stream).await?;
+            // The caller's handshake ends before the called node checks the caller's certificate. Its first bytes, or an
+            // error, tell the result.
+            stream.fill_buf().await?;
+            Ok(TokioIo::new(stream))
+        })
+    }
+}
+
+/// Whether one end refused the other's certificate, but not because of the node that it names.
+fn is_of_stranger(error: &(dyn std::error::Error + 'static)) -> bool {
+    use AlertDescription::{BadCertificate, DecryptError, UnknownCA};
+    use CertificateError::{NotValidForName, NotValidForNameContext};
+    let mut causes = std::iter::successors(Some(error), |error| error.source());
+    let cause = causes.find_map(|cause| {
+        let cause = cause.downcast_ref::<io::Error>()?.get_ref()?;
+        cause.downcast_ref::<TlsError>()
+    });
+    match cause {
+        Some(TlsError::InvalidCertificate(reason)) => {
+            !matches!(reason, NotValidForName | NotValidForNameContext { .. })
+        }
+        Some(TlsError::AlertReceived(alert)) => {
+            matches!(alert, BadCertificate | DecryptError | UnknownCA)
+        }
+        _ => false,
+    }
+}
+
+/// Logs the end of a link. A broken connection is normal; a frame that cannot be decoded, here or at the other node, is not.
+fn log_end(node: NodeId, lane: Lane, status: &Status) {
+    static MALFORMED: Throttle = Throttle::new();
+    let lane = lane.as_str();
+    if !is_malformed(status) {
+        tracing::debug!(%node, lane, %status, "link broke");
+    } else if let Some(links) = MALFORMED.count() {
+        let code = status.code();
+        tracing::warn!(%node, lane, links, %code, "links ended because of a frame that cannot be decoded");
+    }
+}
+
+fn no_connection(address: &str, reason: impl ToString) -> FoundingError {
+    FoundingError::NoConnection {
+        address: address.to_owned(),
+        reason: reason.to_string(),
+    }
+}
+
+fn refused(address: &str) -> impl Fn(Status) -> FoundingError {
+    let address = address.to_owned();
+    move |status| FoundingError::Refused {
+        address: address.clone(),
+        reason: status.message().to_owned(),
+    }
+}
+
+/// The transport's message is only "transport error". The cause is in the error's sources.
+fn with_sources(error: &dyn std::error::Error) -> String {
+    let causes = std::iter::successors(Some(error), |error| error.source());
+    causes
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(": ")
+}

@@ -1,0 +1,423 @@
+//! The links of one node to all nodes, itself included. A link is opened at first use, kept open, and opened again when
+//! it breaks.
+//!
+//! One task per node and lane dials and reads. While a link is dialled at first use or right after a break, calls wait
+//! in its queue, in order and within their deadlines. After a failed attempt, calls fail at once until an attempt
+//! succeeds, so that a dead node delays no caller. A node's calls to itself have the same bounds, but go straight to
+//! its own [`Service`]. Only its attachments to itself use a link, without a socket.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use parking_lot::Mutex;
+use rand::rngs::SmallRng;
+use rand::{Rng as _, SeedableRng as _};
+use roost_base::metrics;
+use roost_base::types::NodeId;
+use roost_proto::peer::request::Request as Asked;
+use roost_proto::peer::response::Response as Answer;
+use roost_proto::peer::{
+    AttachRequest, AttachResponse, Detach, Failure, Frame, Grant, Request, Response,
+};
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::callee::Callee;
+use super::caller::Caller;
+use super::credits::Credits;
+use super::frames::{FrameQueue, GaugeGuard};
+use super::{AttachmentId, Error, Lane, LinkId, LinkLimits, Peers, PushSink, Service};
+
+/// Opens streams to other nodes.
+pub trait Dial: Send + Sync + 'static {
+    /// Opens one stream: sends `frames` to the node and returns the frames that the node sends. The returned stream
+    /// ends when the link breaks.
+    fn dial(
+        &self,
+        node: NodeId,
+        lane: Lane,
+        frames: FrameQueue,
+    ) -> BoxFuture<'_, Result<BoxStream<'static, Frame>, DialError>>;
+}
+
+/// Why a stream could not be opened; the next attempt may succeed.
+#[derive(Debug, thiserror::Error)]
+pub enum DialError {
+    /// No address of the node is known.
+    #[error("its address is not known")]
+    UnknownAddress,
+    /// No connection.
+    #[error("no connection to {address}: {reason}")]
+    NoConnection {
+        /// The address that was dialled.
+        address: String,
+        /// The transport's reason.
+        reason: String,
+    },
+    /// The node at the address refuses the link.
+    #[error("{address} refuses the link: {reason}")]
+    Refused {
+        /// The address that was dialled.
+        address: String,
+        /// The other node's reason.
+        reason: String,
+    },
+}
+
+/// All links of a node. Cheap to clone.
+#[derive(Clone)]
+pub struct Links(Arc<Inner>);
+
+struct Inner {
+    me: NodeId,
+    bounds: LinkLimits,
+    dial: Arc<dyn Dial>,
+    here: OnceLock<Arc<dyn Service>>,
+    /// One link for each node and lane that was ever called: at most three for each node of the cluster.
+    links: Mutex<BTreeMap<(NodeId, Lane), Arc<Link>>>,
+    next_number: AtomicU64,
+    /// See [`Peers::lost`].
+    lost: watch::Sender<BTreeSet<NodeId>>,
+    seed: u64,
+    shutdown: CancellationToken,
+}
+
+struct Link {
+    /// `None` after a failed attempt, until an attempt succeeds.
+    open: Mutex<Option<Arc<Caller>>>,
+    credits: Arc<Credits>,
+    open_calls: ::metrics::Gauge,
+}
+
+impl Links {
+    /// The links of node `me`. `seed` seeds the jitter between attempts. Cancelling `shutdown` closes the links for good.
+    #[must_use]
+    pub fn new(
+        me: NodeId,
+        bounds: LinkLimits,
+        dial: Arc<dyn Dial>,
+        seed: u64,
+        shutdown: CancellationToken,
+    ) -> Self {
+        Self(Arc::new(Inner {
+            me,
+            bounds,
+            dial,
+            here: OnceLock::new(),
+            links: Mutex::default(),
+            next_number: AtomicU64::new(1),
+            lost: watch::Sender::default(),
+            seed,
+            shutdown,
+        }))
+    }
+
+    /// Sets the service that answers this node's calls to itself. Before this, such calls fail as
+    /// [`Error::Unreachable`]. Only the first call has an effect.
+    pub fn serve_here(&self, service: Arc<dyn Service>) {
+        let _ = self.0.here.set(service);
+    }
+
+    fn link(&self, node: NodeId, lane: Lane) -> Arc<Link> {
+        let mut links = self.0.links.lock();
+        let link = links.entry((node, lane)).or_insert_with(|| {
+            let (caller, frames) = self.0.prepare(node);
+            let link = Arc::new(Link {
+                open: Mutex::new(Some(Arc::clone(&caller))),
+                credits: Credits::new(self.0.bounds.open_calls_max),
+                open_calls: metrics::OPEN_CALLS.of(lane.as_str()),
+            });
+            let redialer = Redialer {
+                inner: Arc::clone(&self.0),
+                link: Arc::clone(&link),
+                node,
+                lane,
+            };
+            tokio::spawn(redialer.run(caller, frames));
+            link
+        });
+        Arc::clone(link)
+    }
+
+    /// The open link, if there is one.
+    fn open(&self, node: NodeId, lane: Lane) -> Option<Arc<Caller>> {
+        let links = self.0.links.lock();
+        links.get(&(node, lane))?.open.lock().clone()
+    }
+
+    fn number(&self) -> u64 {
+        self.0.next_number.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Calls this node's own service, within the bounds of a link.
+    async fn ask_here(
+        &self,
+        service: &dyn Service,
+        lane: Lane,
+        deadline: Duration,
+        request: Request,
+    ) -> Result<Response, Error> {
+        let me = self.0.me;
+        let link = self.link(me, lane);
+        let _credit = link.credits.take(&request).ok_or(Error::Overloaded(me))?;
+        let _open_call = GaugeGuard::new(&link.open_calls);
+        let answer = tokio::time::timeout(deadline, service.call(me, request));
+        match self.0.shutdown.run_until_cancelled(answer).await {
+            Some(answer) => answer.map_err(|_| Error::TimedOut(me)),
+            None => Err(Error::Unreachable(me)),
+        }
+    }
+
+    /// Calls a node over its link. `opened` runs on the link before the request is sent.
+    async fn ask<T>(
+        &self,
+        node: NodeId,
+        lane: Lane,
+        deadline: Duration,
+        request: Request,
+        opened: impl FnOnce(&Arc<Caller>) -> Result<T, Error> + Send,
+    ) -> Result<(T, Response), Error> {
+        let link = self.link(node, lane);
+        let credit = link.credits.take(&request);
+        let credit = credit.ok_or(Error::Overloaded(node))?;
+        let _open_call = GaugeGuard::new(&link.open_calls);
+        let caller = link.open.lock().clone().ok_or(Error::Unreachable(node))?;
+        let opened = opened(&caller)?;
+        let response = caller
+            .call(self.number(), deadline, request, credit)
+            .await?;
+        Ok((opened, response))
+    }
+}
+
+impl Peers for Links {
+    fn call(
+        &self,
+        node: NodeId,
+        lane: Lane,
+        deadline: Duration,
+        request: Request,
+    ) -> BoxFuture<'_, Result<Response, Error>> {
+        Box::pin(async move {
+            let answer = match self.0.here.get().filter(|_| node == self.0.me) {
+                Some(here) => self.ask_here(here.as_ref(), lane, deadline, request).await,
+                None => {
+                    let asked = self.ask(node, lane, deadline, request, |_| Ok(())).await;
+                    asked.map(|((), response)| response)
+                }
+            };
+            answer.inspect_err(count_failure)
+        })
+    }
+
+    fn attach(
+        &self,
+        node: NodeId,
+        deadline: Duration,
+        mut request: AttachRequest,
+        pushes: PushSink,
+    ) -> BoxFuture<'_, Result<(AttachmentId, AttachResponse), Error>> {
+        Box::pin(async move {
+            let number = self.number();
+            request.attachment = number;
+            let request = Request {
+                request: Some(Asked::Attach(request)),
+            };
+            let asked = self
+                .ask(node, Lane::Traffic, deadline, request, |caller| {
+                    caller.open_attachment(number, pushes)
+                })
+                .await;
+            let (open, response) = asked.inspect_err(count_failure)?;
+            let response = match response.response {
+                Some(Answer::Attach(response)) => response,
+                Some(Answer::Failure(failure)) => return Err(Error::Failed(node, failure)),
+                _ => return Err(Error::Failed(node, Failure::default())),
+            };
+            if response.error.is_none() {
+                open.keep();
+            }
+            Ok((AttachmentId(number), response))
+        })
+    }
+
+    fn grant(&self, node: NodeId, grant: Grant) {
+        if let Some(caller) = self.open(node, Lane::Traffic) {
+            caller.grant(grant);
+        }
+    }
+
+    fn detach(&self, node: NodeId, detach: Detach) {
+        if let Some(caller) = self.open(node, Lane::Traffic) {
+            caller.detach(detach.attachment);
+        }
+    }
+
+    fn lost(&self) -> watch::Receiver<BTreeSet<NodeId>> {
+        self.0.lost.subscribe()
+    }
+}
+
+impl Inner {
+    /// A link that is not dialled yet. Calls can already wait in it.
+    fn prepare(&self, node: NodeId) -> (Arc<Caller>, FrameQueue) {
+        Caller::new(node, &self.bounds, self.shutdown.child_token())
+    }
+
+    async fn dial(
+        &self,
+        node: NodeId,
+        lane: Lane,
+        frames: FrameQueue,
+    ) -> Result<BoxStream<'static, Frame>, DialError> {
+        metrics::REDIALS.of(lane.as_str()).increment(1);
+        if node != self.me {
+            return self.dial.dial(node, lane, frames).await;
+        }
+        let service = self.here.get().ok_or(DialError::UnknownAddress)?;
+        let (link, closed) = (LinkId::here(lane), self.shutdown.child_token());
+        let (callee, back) =
+            Callee::new(node, lane, link, Arc::clone(service), &self.bounds, closed);
+        tokio::spawn(callee.run(frames));
+        Ok(back.boxed())
+    }
+}
+
+/// Keeps one link open.
+struct Redialer {
+    inner: Arc<Inner>,
+    link: Arc<Link>,
+    node: NodeId,
+    lane: Lane,
+}
+
+impl Redialer {
+    /// Runs until shutdown.
+    async fn run(self, caller: Arc<Caller>, frames: FrameQueue) {
+        let shutdown = self.inner.shutdown.clone();
+        shutdown
+            .run_until_cancelled(self.keep(caller, frames))
+            .await;
+        if let Some(caller) = self.publish(None) {
+            caller.close();
+        }
+    }
+
+    /// Dials, reads until the link breaks, and dials again.
+    async fn keep(&self, mut caller: Arc<Caller>, mut frames: FrameQueue) {
+        let mut backoff = Backoff::new(&self.inner, self.node, self.lane);
+        loop {
+            match self.inner.dial(self.node, self.lane, frames).await {
+                Ok(incoming) => {
+                    let opened = Instant::now();
+                    self.note(false);
+                    self.publish(Some(Arc::clone(&caller)));
+                    self.read(&caller, incoming).await;
+                    if opened.elapsed() >= backoff.max() {
+                        backoff.reset();
+                        let (next, next_frames) = self.inner.prepare(self.node);
+                        // Publish the new link first, so that callers woken by the close find it.
+                        self.publish(Some(Arc::clone(&next)));
+                        caller.close();
+                        (caller, frames) = (next, next_frames);
+                        continue;
+                    }
+                    // The link broke soon after it opened: back off here too, to avoid a tight loop.
+                    self.publish(None);
+                }
+                Err(error) => {
+                    self.note(true);
+                    // Logged only once until an attempt succeeds.
+                    if self.publish(None).is_some() {
+                        let (node, lane) = (self.node, self.lane.as_str());
+                        tracing::warn!(%node, lane, %error, "no link");
+                    }
+                }
+            }
+            caller.close();
+            backoff.wait().await;
+            (caller, frames) = self.inner.prepare(self.node);
+        }
+    }
+
+    async fn read(&self, caller: &Caller, mut incoming: BoxStream<'static, Frame>) {
+        let _open_link = GaugeGuard::new(&metrics::LINKS.of(self.lane.as_str()));
+        while let Some(frame) = incoming.next().await {
+            caller.receive(frame);
+        }
+    }
+
+    /// Notes whether the node is lost (see [`Peers::lost`]).
+    fn note(&self, lost: bool) {
+        if self.lane == Lane::Control {
+            self.inner.lost.send_if_modified(|nodes| {
+                if lost {
+                    nodes.insert(self.node)
+                } else {
+                    nodes.remove(&self.node)
+                }
+            });
+        }
+    }
+
+    /// Sets the link that callers use, and returns the previous one.
+    fn publish(&self, caller: Option<Arc<Caller>>) -> Option<Arc<Caller>> {
+        std::mem::replace(&mut *self.link.open.lock(), caller)
+    }
+}
+
+/// Exponential back-off between attempts, up to `redial_max_ms`. Half of each wait is random, so that the nodes do not
+/// all dial a returning node at once.
+struct Backoff {
+    next_ms: u64,
+    min_ms: u64,
+    max_ms: u64,
+    random: SmallRng,
+}
+
+impl Backoff {
+    fn new(inner: &Inner, node: NodeId, lane: Lane) -> Self {
+        let low = node.as_bytes().iter().fold(0, |sum: u64, &byte| {
+            sum.wrapping_mul(31).wrapping_add(byte.into())
+        });
+        Self {
+            next_ms: inner.bounds.redial_min_ms,
+            min_ms: inner.bounds.redial_min_ms,
+            max_ms: inner.bounds.redial_max_ms,
+            random: SmallRng::seed_from_u64(inner.seed ^ low ^ lane as u64),
+        }
+    }
+
+    fn max(&self) -> Duration {
+        Duration::from_millis(self.max_ms)
+    }
+
+    fn reset(&mut self) {
+        self.next_ms = self.min_ms;
+    }
+
+    async fn wait(&mut self) {
+        let wait_ms = self
+            .random
+            .random_range(self.next_ms.div_ceil(2)..=self.next_ms);
+        self.next_ms = (self.next_ms * 2).min(self.max_ms);
+        tokio::time::sleep(Duration::from_millis(wait_ms)).await;
+    }
+}
+
+fn count_failure(error: &Error) {
+    let reason = match error {
+        Error::Unreachable(_) => "unreachable",
+        Error::TimedOut(_) => "timed_out",
+        Error::Overloaded(_) => "overloaded",
+        Error::TooLarge(_) => "too_large",
+        Error::Failed(..) => "failed",
+    };
+    metrics::FAILED_CALLS.of(reason).increment(1);
+}

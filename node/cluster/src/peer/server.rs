@@ -1,0 +1,247 @@
+//! The listener for other nodes. It answers introductions from the start, and accepts links once the node serves.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use futures::stream::BoxStream;
+use futures::{FutureExt as _, Stream, StreamExt as _};
+use hyper::server::conn::http2::Builder;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use prost::Message as _;
+use roost_base::telemetry::Throttle;
+use roost_base::types::NodeId;
+use roost_base::versions;
+use roost_base::versions::{PEER_WIRE, PEER_WIRE_MIN};
+use roost_proto::peer::peer_server::{Peer, PeerServer};
+use roost_proto::peer::{Frame, Introduction};
+use roost_proto::status::is_malformed;
+use roost_proto::storage::StoreAge;
+use rustls::ServerConfig;
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::callee::Callee;
+use super::grpc::{CLUSTER, LEVELS, REMEMBERED, STORE, VERSION, WINDOW_BYTES};
+use super::{
+    KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, Lane, LinkId, LinkLimits, MESSAGE_BYTES_MAX, Service,
+};
+use crate::listener::http2::Http2;
+use crate::listener::{Connection, Listener};
+
+/// Decides which nodes may open links, by the cluster that this node belongs to. TLS has made sure that each caller has an
+/// accepted token, and the node id that it claims.
+pub trait Doorkeeper: Send + Sync + 'static {
+    /// Whether a node of a cluster may open a link to this node.
+    ///
+    /// # Errors
+    /// The reason, which the other node logs.
+    fn admit(&self, cluster_id: &str, node: NodeId) -> Result<(), String>;
+
+    /// Checks that neither store is an old copy: the caller's at the count it was opened with, and this node's against
+    /// the count that the caller remembers.
+    ///
+    /// # Errors
+    /// The reason, which the other node logs.
+    fn check_stores(
+        &self,
+        node: NodeId,
+        opened: StoreAge,
+        remembered: StoreAge,
+    ) -> Result<(), String>;
+
+    /// Answers the introduction of a node with this node's own.
+    fn introduce(&self, node: NodeId, introduction: Introduction) -> Introduction;
+}
+
+/// The server for other nodes. Cheap to clone.
+#[derive(Clone)]
+pub struct Server(Arc<Inner>);
+
+struct Inner {
+    doorkeeper: Arc<dyn Doorkeeper>,
+    service: OnceLock<Arc<dyn Service>>,
+    bounds: LinkLimits,
+    next_link: AtomicU64,
+    shutdown: CancellationToken,
+}
+
+impl Server {
+    /// A server that refuses links until [`Server::serve`]. Cancelling `shutdown` closes all of them.
+    #[must_use]
+    pub fn new(
+        doorkeeper: Arc<dyn Doorkeeper>,
+        bounds: LinkLimits,
+        shutdown: CancellationToken,
+    ) -> Self {
+        Self(Arc::new(Inner {
+            doorkeeper,
+            service: OnceLock::new(),
+            bounds,
+            next_link: AtomicU64::new(LinkId::FIRST_FROM_OTHERS),
+            shutdown,
+        }))
+    }
+
+    /// Accepts links from now on. Only the first call has an effect.
+    pub fn serve(&self, service: Arc<dyn Service>) {
+        let _ = self.0.service.set(service);
+    }
+
+    /// Serves with these settings for TLS until shutdown, and then until every link has ended.
+    pub async fn run(self, listener: Listener, tls: Arc<ServerConfig>) {
+        let mut http2 = Builder::new(TokioExecutor::new());
+        http2
+            .timer(TokioTimer::new())
+            .keep_alive_interval(KEEP_ALIVE_INTERVAL)
+            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+            .initial_stream_window_size(WINDOW_BYTES)
+            .initial_connection_window_size(WINDOW_BYTES);
+        let peers = PeerServer::new(self.clone())
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        let routes = Routes::new(peers).prepare();
+        let http2 = Http2::new(http2, routes, Some(tls), self.0.shutdown.clone());
+        http2.serve(listener).await;
+    }
+
+    fn open(
+        &self,
+        lane: Lane,
+        request: Request<Streaming<Frame>>,
+    ) -> Result<Response<FrameStream>, Status> {
+        let from = caller(&request)?;
+        self.admit(from, &request)?;
+        let service = self.0.service.get().ok_or_else(not_serving)?;
+        let link = LinkId(self.0.next_link.fetch_add(1, Ordering::Relaxed));
+        Connection::of(request.extensions()).trust();
+        tracing::debug!(node = %from, lane = lane.as_str(), "link opened");
+        let (callee, frames) = Callee::new(
+            from,
+            lane,
+            link,
+            Arc::clone(service),
+            &self.0.bounds,
+            self.0.shutdown.child_token(),
+        );
+        let (incoming, refusal) = decoded(from, request.into_inner());
+        tokio::spawn(callee.run(incoming));
+        Ok(Response::new(frames.map(Ok).chain(refusal).boxed()))
+    }
+
+    /// Checks the metadata of a new link.
+    fn admit(&self, from: NodeId, request: &Request<Streaming<Frame>>) -> Result<(), Status> {
+        let text = |key| {
+            let value = request
+                .metadata()
+                .get(key)
+                .and_then(|value| value.to_str().ok());
+            value.ok_or_else(|| Status::invalid_argument(format!("the metadata {key} is missing")))
+        };
+        let number = |key| {
+            let value = text(key)?.parse::<u32>();
+            value.map_err(|_| Status::invalid_argument(format!("{key} is not a number")))
+        };
+        let age = |key| {
+            let value = request.metadata().get_bin(key);
+            let value = value.and_then(|value| value.to_bytes().ok());
+            value
+                .and_then(|value| StoreAge::decode(value).ok())
+                .ok_or_else(|| format!("the metadata {key} is missing or invalid"))
+        };
+        let wire = number(VERSION)?;
+        if wire < PEER_WIRE_MIN {
+            return Err(Status::failed_precondition(format!(
+                "wire version {wire} is too old for this node, which speaks {PEER_WIRE_MIN} to {PEER_WIRE}"
+            )));
+        }
+        let [level_min, level] = LEVELS;
+        versions::check_levels(number(level_min)?, number(level)?)
+            .map_err(|reason| Status::failed_precondition(format!("the caller: {reason}")))?;
+        let doorkeeper = &self.0.doorkeeper;
+        doorkeeper
+            .admit(text(CLUSTER)?, from)
+            .and_then(|()| doorkeeper.check_stores(from, age(STORE)?, age(REMEMBERED)?))
+            .map_err(Status::permission_denied)
+    }
+}
+
+/// The calling node, by its certificate.
+fn caller<T>(request: &Request<T>) -> Result<NodeId, Status> {
+    let node = Connection::of(request.extensions()).node;
+    node.ok_or_else(|| Status::unauthenticated("the caller's certificate names no node"))
+}
+
+type FrameStream = BoxStream<'static, Result<Frame, Status>>;
+
+#[tonic::async_trait]
+impl Peer for Server {
+    type ControlStream = FrameStream;
+    type TrafficStream = FrameStream;
+    type BulkStream = FrameStream;
+
+    async fn introduce(
+        &self,
+        request: Request<Introduction>,
+    ) -> Result<Response<Introduction>, Status> {
+        let from = caller(&request)?;
+        Connection::of(request.extensions()).trust();
+        let answer = self.0.doorkeeper.introduce(from, request.into_inner());
+        Ok(Response::new(answer))
+    }
+
+    async fn control(
+        &self,
+        request: Request<Streaming<Frame>>,
+    ) -> Result<Response<FrameStream>, Status> {
+        self.open(Lane::Control, request)
+    }
+
+    async fn traffic(
+        &self,
+        request: Request<Streaming<Frame>>,
+    ) -> Result<Response<FrameStream>, Status> {
+        self.open(Lane::Traffic, request)
+    }
+
+    async fn bulk(
+        &self,
+        request: Request<Streaming<Frame>>,
+    ) -> Result<Response<FrameStream>, Status> {
+        self.open(Lane::Bulk, request)
+    }
+}
+
+/// Splits a stream into the caller's frames, up to the first that cannot be decoded, and the error to send back in that
+/// case. The caller logs the error too.
+fn decoded(
+    from: NodeId,
+    frames: Streaming<Frame>,
+) -> (
+    impl Stream<Item = Frame> + Unpin,
+    impl Stream<Item = Result<Frame, Status>>,
+) {
+    static MALFORMED: Throttle = Throttle::new();
+    let (refuse, refused) = oneshot::channel();
+    let frames = frames.scan(Some(refuse), move |refuse, frame| {
+        if frame.as_ref().is_err_and(is_malformed) {
+            if let Some(frames) = MALFORMED.count() {
+                tracing::warn!(node = %from, frames, "nodes sent frames that cannot be decoded");
+            }
+            let refusal = Status::invalid_argument("a frame cannot be decoded");
+            // Fails if the link has closed.
+            let _ = refuse.take().map(|refuse| refuse.send(Err(refusal)));
+        }
+        std::future::ready(frame.ok())
+    });
+    let refused = refused.into_stream();
+    (
+        frames,
+        refused.filter_map(|refusal| std::future::ready(refusal.ok())),
+    )
+}
+
+fn not_serving() -> Status {
+    Status::unavailable("this node does not serve yet")
+}

@@ -1,0 +1,136 @@
+//! Requests to other replicas behind openraft's network interface.
+//!
+//! Except for a time-out, every failure is returned as `Unreachable`, which makes openraft back off. A link that is down fails
+//! at once, so an immediate retry would repeat without end.
+
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::error::{
+    Fatal, RPCError, RaftError, ReplicationClosed, StreamingError, Timeout, Unreachable,
+};
+use openraft::network::{Backoff, RPCOption};
+use openraft::raft::SnapshotResponse;
+use openraft::{ErrorSubject, ErrorVerb, RPCTypes, RaftNetwork, RaftNetworkFactory};
+use roost_base::types::{NodeId, ReplicaId};
+
+use super::super::log::LogStore;
+use super::super::replication::{Appends, CallError, Remote, Remotes};
+use super::super::snapshot::{SendError, SnapshotLimits, SnapshotSender};
+use super::super::types::{
+    AppendRequest, AppendResponse, Snapshot, SnapshotData, TypeConfig, Vote, VoteRequest,
+    VoteResponse, limit_next_call,
+};
+use super::report;
+use crate::peer;
+
+/// Creates the links of one replica to the others.
+pub(crate) struct LinkFactory {
+    pub remotes: Remotes,
+    pub log: LogStore,
+    pub pace: Arc<SnapshotLimits>,
+}
+
+/// The link from this replica to another one.
+pub(crate) struct ReplicaLink {
+    me: ReplicaId,
+    remote: Remote,
+    log: LogStore,
+    appends: Appends,
+    snapshots: SnapshotSender,
+}
+
+type NetError = RPCError<u64, NodeId, RaftError<u64>>;
+type SnapshotError = StreamingError<TypeConfig, Fatal<u64>>;
+
+impl RaftNetworkFactory<TypeConfig> for LinkFactory {
+    type Network = ReplicaLink;
+
+    async fn new_client(&mut self, target: u64, node: &NodeId) -> ReplicaLink {
+        let remote = self.remotes.get(ReplicaId(target), *node);
+        ReplicaLink {
+            me: self.remotes.me,
+            log: self.log.clone(),
+            appends: Appends::new(remote.clone(), self.log.clone()),
+            snapshots: SnapshotSender::new(remote.clone(), self.pace.clone()),
+            remote,
+        }
+    }
+}
+
+impl ReplicaLink {
+    fn error(&self, action: RPCTypes, timeout: Duration, error: &CallError) -> NetError {
+        match error {
+            CallError::Peer(peer::Error::TimedOut(_)) => RPCError::Timeout(Timeout {
+                action,
+                id: self.me.0,
+                target: self.remote.replica.0,
+                timeout,
+            }),
+            error => RPCError::Unreachable(Unreachable::new(error)),
+        }
+    }
+
+    async fn send_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: Snapshot,
+        deadline: Duration,
+    ) -> Result<SnapshotResponse<u64>, SnapshotError> {
+        let SnapshotData::Frozen(frozen) = *snapshot.snapshot else {
+            return Err(ReplicationClosed::new("only a frozen state can be sent").into());
+        };
+        match self.snapshots.send(vote, frozen, deadline).await {
+            Ok(vote) => Ok(SnapshotResponse::new(vote)),
+            Err(SendError::Read(error)) => {
+                let subject = ErrorSubject::Snapshot(None);
+                Err(report(&self.log, subject, ErrorVerb::Read, &error).into())
+            }
+            Err(error) => Err(Unreachable::new(&error).into()),
+        }
+    }
+}
+
+impl RaftNetwork<TypeConfig> for ReplicaLink {
+    async fn append_entries(
+        &mut self,
+        rpc: AppendRequest,
+        option: RPCOption,
+    ) -> Result<AppendResponse, NetError> {
+        let deadline = option.hard_ttl();
+        let answer = self.appends.send(&rpc, deadline).await;
+        answer.map_err(|error| self.error(RPCTypes::AppendEntries, deadline, &error))
+    }
+
+    /// The other replica syncs its vote before it answers. openraft's own limit is too short for that, and is corrected here.
+    fn vote(
+        &mut self,
+        rpc: VoteRequest,
+        _: RPCOption,
+    ) -> impl Future<Output = Result<VoteResponse, NetError>> + Send {
+        let limit = self.remote.timing.vote_max();
+        limit_next_call(limit);
+        async move {
+            let answer = self.remote.vote(&rpc, limit).await;
+            answer.map_err(|error| self.error(RPCTypes::Vote, limit, &error))
+        }
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: Snapshot,
+        cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
+        option: RPCOption,
+    ) -> Result<SnapshotResponse<u64>, SnapshotError> {
+        tokio::select! {
+            closed = cancel => Err(closed.into()),
+            sent = self.send_snapshot(vote, snapshot, option.hard_ttl()) => sent,
+        }
+    }
+
+    fn backoff(&self) -> Backoff {
+        Backoff::new(std::iter::repeat(self.remote.timing.backoff()))
+    }
+}

@@ -1,0 +1,134 @@
+//! A replica's applied state behind openraft's state machine interface. [`Applier`] does the work.
+
+use std::sync::Arc;
+
+use openraft::storage::RaftStateMachine;
+use openraft::{ErrorSubject, ErrorVerb, OptionalSend, RaftSnapshotBuilder};
+use roost_state::storage::Error;
+
+use super::super::apply::{Applier, States};
+use super::super::log::LogStore;
+use super::super::snapshot;
+use super::super::types::{
+    Entry, LogId, Outcomes, Snapshot, SnapshotData, SnapshotMeta, StorageError, StoredMembership,
+    TypeConfig,
+};
+use super::report;
+
+pub(crate) struct StateMachine {
+    applier: Applier,
+    states: Arc<States>,
+    log: LogStore,
+}
+
+impl StateMachine {
+    pub(crate) fn new(applier: Applier, states: Arc<States>, log: LogStore) -> Self {
+        Self {
+            applier,
+            states,
+            log,
+        }
+    }
+
+    async fn install(&mut self, meta: &SnapshotMeta, handle: SnapshotData) -> Result<(), Error> {
+        let received = match handle {
+            SnapshotData::Received(received) => received,
+            SnapshotData::Frozen(frozen) => {
+                let home = self.states.reserve();
+                snapshot::copy(frozen, home, &self.states)?
+            }
+            SnapshotData::Empty => return Err(mismatch("it was never received")),
+        };
+        let is_announced = *meta == snapshot::meta(&received.progress);
+        let upto = received.progress.applied.filter(|_| is_announced);
+        let upto = upto.ok_or_else(|| mismatch("its state is not the announced one"))?;
+        let batch = self.states.switch_batch(received.home)?;
+        self.states
+            .while_open(|_| self.log.clear_for_snapshot(batch, upto))?;
+        self.log.sync().await?;
+        self.applier.switch(received.home, received.progress);
+        self.states.sweep()
+    }
+
+    fn fail(&self, subject: ErrorSubject<u64>, verb: ErrorVerb, error: Error) -> StorageError {
+        report(&self.log, subject, verb, &error)
+    }
+}
+
+fn mismatch(detail: &str) -> Error {
+    Error::Corrupt {
+        what: "snapshot",
+        detail: detail.to_owned(),
+    }
+}
+
+impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotBuilder = Builder;
+
+    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
+        match self.applier.progress() {
+            Ok(progress) => Ok((progress.applied, progress.membership.clone())),
+            Err(error) => Err(self.fail(ErrorSubject::StateMachine, ErrorVerb::Write, error)),
+        }
+    }
+
+    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Outcomes>, StorageError>
+    where
+        I: IntoIterator<Item = Entry> + OptionalSend,
+        I::IntoIter: OptionalSend,
+    {
+        let outcomes = self.applier.take(entries);
+        outcomes.map_err(|error| self.fail(ErrorSubject::StateMachine, ErrorVerb::Write, error))
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Builder {
+        Builder {
+            caught_up: self.applier.catch_up().map(drop),
+            states: self.states.clone(),
+            log: self.log.clone(),
+        }
+    }
+
+    async fn begin_receiving_snapshot(&mut self) -> Result<Box<SnapshotData>, StorageError> {
+        Ok(Box::new(SnapshotData::Empty))
+    }
+
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        snapshot: Box<SnapshotData>,
+    ) -> Result<(), StorageError> {
+        self.install(meta, *snapshot)
+            .await
+            .map_err(|error| self.fail(ErrorSubject::Snapshot(None), ErrorVerb::Write, error))
+    }
+
+    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, StorageError> {
+        let current = self.get_snapshot_builder().await.build_snapshot().await?;
+        // An empty state is not a snapshot.
+        Ok(Some(current).filter(|current| current.meta.last_log_id.is_some()))
+    }
+}
+
+/// "Builds" a snapshot by freezing the current state. openraft then knows up to which index the log may be purged.
+pub(crate) struct Builder {
+    /// The result of applying the deferred entries, returned with the snapshot.
+    caught_up: Result<(), Error>,
+    states: Arc<States>,
+    log: LogStore,
+}
+
+impl RaftSnapshotBuilder<TypeConfig> for Builder {
+    async fn build_snapshot(&mut self) -> Result<Snapshot, StorageError> {
+        let caught_up = std::mem::replace(&mut self.caught_up, Ok(()));
+        let current = caught_up.and_then(|()| snapshot::current(&self.states));
+        current.map_err(|error| {
+            report(
+                &self.log,
+                ErrorSubject::Snapshot(None),
+                ErrorVerb::Read,
+                &error,
+            )
+        })
+    }
+}

@@ -1,0 +1,232 @@
+//! The generations of a replica's state: which one is current, and the switch to the next one.
+//!
+//! A snapshot is received into a new generation, without sync. Then one synced batch makes that generation the current one. All
+//! other generations on disk are left over from unfinished installs, and are removed when the replica is opened. A replaced
+//! generation is removed as soon as no [`View`] uses it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use parking_lot::{Mutex, RwLock};
+use roost_base::types::{ReplicaId, ShardId};
+use roost_proto::storage::{LocalReplica, ReplicaState};
+use roost_state::storage::keys::{Home, Key, home_range, replica_state_range};
+use roost_state::storage::{Batch, Column, Error, Read, Store, value};
+
+use super::super::types::codec::read_sealed;
+use super::super::types::{FrozenState, Progress};
+
+/// Read access to a replica's applied state. The generation stays on disk as long as the view exists, so keep a view for one
+/// request only.
+#[derive(Clone)]
+pub struct View {
+    store: Arc<dyn Store>,
+    home: Arc<Home>,
+}
+
+impl View {
+    /// The store that the state is in.
+    #[must_use]
+    pub fn store(&self) -> &Arc<dyn Store> {
+        &self.store
+    }
+
+    /// The replica and generation of the state, which are the prefix of its keys in the store.
+    #[must_use]
+    pub fn home(&self) -> Home {
+        *self.home
+    }
+}
+
+/// The generations of one replica.
+pub(crate) struct States {
+    store: Arc<dyn Store>,
+    shard: ShardId,
+    current: RwLock<Arc<Home>>,
+    /// Replaced generations that a view may still use.
+    replaced: Mutex<Vec<Arc<Home>>>,
+    next_generation: AtomicU32,
+    /// Whether the group may still write. Locked during each write.
+    open: Mutex<bool>,
+    /// The state after the newest entry that asks for a comparison, until it is taken.
+    compared: Mutex<Option<FrozenState>>,
+}
+
+impl States {
+    /// Finds the current generation, and removes what an unfinished install or recovery has left.
+    pub(crate) fn open(
+        store: Arc<dyn Store>,
+        shard: ShardId,
+        replica: ReplicaId,
+    ) -> Result<Self, Error> {
+        let row: Option<LocalReplica> = value::get(store.as_ref(), &Key::Replica(replica))?;
+        let home = Home {
+            replica,
+            generation: row.map_or(0, |row| row.generation),
+        };
+        let (all, current) = (replica_state_range(home.replica), home_range(home));
+        let mut batch = Batch::default();
+        batch.delete_range(Column::State, all.start..current.start);
+        batch.delete_range(Column::State, current.end..all.end);
+        // A replica that can still be opened has no successor.
+        let successor = replica_state_range(home.replica.successor());
+        if store
+            .scan(Column::State, successor.clone())
+            .next()
+            .is_some()
+        {
+            batch.delete_range(Column::State, successor);
+        }
+        store.write(batch)?;
+        Ok(Self {
+            store,
+            shard,
+            current: RwLock::new(Arc::new(home)),
+            replaced: Mutex::default(),
+            next_generation: AtomicU32::new(home.generation + 1),
+            open: Mutex::new(true),
+            compared: Mutex::default(),
+        })
+    }
+
+    /// Runs `write`, unless the group has ended. openraft's worker may still apply entries after its core has ended, when the
+    /// group may already have been opened again.
+    pub(crate) fn while_open<T>(
+        &self,
+        write: impl FnOnce(&dyn Store) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let open = self.open.lock();
+        if *open {
+            write(self.store.as_ref())
+        } else {
+            Err(Error::Io {
+                action: "writing a state",
+                message: "the group has ended".to_owned(),
+            })
+        }
+    }
+
+    /// Writes to the state column, unless the group has ended.
+    pub(crate) fn write(&self, batch: Batch) -> Result<(), Error> {
+        self.while_open(|store| store.write(batch))
+    }
+
+    /// Refuses all later writes.
+    pub(crate) fn close(&self) {
+        *self.open.lock() = false;
+        self.take_compared();
+    }
+
+    pub(crate) fn view(&self) -> View {
+        View {
+            store: self.store.clone(),
+            home: self.current.read().clone(),
+        }
+    }
+
+    pub(crate) fn home(&self) -> Home {
+        **self.current.read()
+    }
+
+    /// The last entry and the membership that the current state contains.
+    pub(crate) fn progress(&self) -> Result<Progress, Error> {
+        read_progress(self.store.as_ref(), self.home())
+    }
+
+    /// A frozen view of the store, with the location and the progress of the state in it.
+    pub(crate) fn freeze(&self) -> Result<FrozenState, Error> {
+        loop {
+            let home = self.home();
+            let view = self.store.freeze();
+            // An install may have switched the generation in between, and the view may no longer contain the old one.
+            if home == self.home() {
+                let progress = read_progress(view.as_ref(), home)?;
+                return Ok(FrozenState {
+                    view,
+                    home,
+                    progress,
+                });
+            }
+        }
+    }
+
+    pub(crate) fn freeze_for_comparison(&self) -> Result<(), Error> {
+        *self.compared.lock() = Some(self.freeze()?);
+        Ok(())
+    }
+
+    pub(crate) fn take_compared(&self) -> Option<FrozenState> {
+        self.compared.lock().take()
+    }
+
+    /// A new, unused generation.
+    pub(crate) fn reserve(&self) -> Home {
+        Home {
+            replica: self.replica(),
+            generation: self.next_generation.fetch_add(1, Ordering::Relaxed),
+        }
+    }
+
+    /// Removes a reserved generation, unless it has become the current one.
+    pub(crate) fn abandon(&self, home: Home) -> Result<(), Error> {
+        if home == self.home() {
+            return Ok(());
+        }
+        let mut batch = Batch::default();
+        batch.delete_range(Column::State, home_range(home));
+        self.write(batch)
+    }
+
+    /// The batch that must be written and synced before [`States::switch`].
+    pub(crate) fn switch_batch(&self, home: Home) -> Result<Batch, Error> {
+        let key = Key::Replica(home.replica);
+        let row: Option<LocalReplica> = value::get(self.store.as_ref(), &key)?;
+        let row = LocalReplica {
+            generation: home.generation,
+            ..row.unwrap_or(LocalReplica {
+                replica: home.replica.0,
+                shard: self.shard.0,
+                state: ReplicaState::Active.into(),
+                ..LocalReplica::default()
+            })
+        };
+        let key = key.encode();
+        let mut batch = Batch::default();
+        let value = value::encode(&key, &row);
+        batch.put(Column::Node, key, value);
+        Ok(batch)
+    }
+
+    /// Makes a generation the current one for all later views.
+    pub(crate) fn switch(&self, home: Home) {
+        let old = std::mem::replace(&mut *self.current.write(), Arc::new(home));
+        self.replaced.lock().push(old);
+    }
+
+    /// Removes replaced generations that no view uses.
+    pub(crate) fn sweep(&self) -> Result<(), Error> {
+        let mut replaced = self.replaced.lock();
+        if replaced.is_empty() {
+            return Ok(());
+        }
+        let mut batch = Batch::default();
+        replaced.retain(|home| {
+            // The count cannot rise again: views are only made of the current generation.
+            let looked_at = Arc::strong_count(home) > 1;
+            if !looked_at {
+                batch.delete_range(Column::State, home_range(**home));
+            }
+            looked_at
+        });
+        self.write(batch)
+    }
+
+    fn replica(&self) -> ReplicaId {
+        self.current.read().replica
+    }
+}
+
+/// The progress of a state; the default if the state was never written.
+pub(crate) fn read_progress(store: &(impl Read + ?Sized), home: Home) -> Result<Progress, Error> {
+    Ok(read_sealed(store, &Key::RaftState(home))?.unwrap_or_default())
+}

@@ -1,0 +1,149 @@
+//! The values that this module reads from disk and from other replicas, for the package `fuzz`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use roost_base::types::{NodeId, ReplicaId, ShardId};
+use roost_state::storage::memory::MemoryStore;
+
+use super::apply::States;
+use super::snapshot::{Chunk, ChunkAnswer, ChunkWriter};
+use super::types::codec::{Code, decode, decode_message, encode};
+use super::types::{
+    AppendRequest, AppendResponse, BatchBytes, Entry, LogId, Membership, Payload, Progress,
+    StoredMembership, Vote, VoteRequest, VoteResponse,
+};
+
+/// Decodes a value of the log or of a state, as every type.
+///
+/// # Panics
+/// When a value changes if it is encoded and decoded again.
+pub fn raft_value(bytes: &[u8]) {
+    let bytes = Bytes::copy_from_slice(bytes);
+    returns::<Entry>(&bytes);
+    returns::<LogId>(&bytes);
+    returns::<Progress>(&bytes);
+    returns::<Vote>(&bytes);
+}
+
+/// Valid inputs of [`raft_value`].
+#[must_use]
+pub fn raft_values() -> Vec<Vec<u8>> {
+    let (entries, vote) = (entries(), Vote::new_committed(3, 1));
+    let progress = Progress {
+        applied: Some(log_id(9)),
+        membership: StoredMembership::new(Some(log_id(2)), membership()),
+    };
+    let mut values: Vec<Bytes> = entries.iter().map(encode).collect();
+    values.extend([encode(&log_id(9)), encode(&progress), encode(&vote)]);
+    values.iter().map(|value| value.to_vec()).collect()
+}
+
+/// Decodes a request or an answer of another replica, as every type. The checksum is added here, so that it hides no decoder.
+/// Rows of a snapshot are also written.
+///
+/// # Panics
+/// When a damaged checksum is accepted, or a value changes if it is encoded and decoded again.
+pub fn raft_message(bytes: &[u8]) {
+    let mut message = BytesMut::from(bytes);
+    message.put_u32(crc32c::crc32c(bytes));
+    let damaged_bit = bytes.len() * 5 % (message.len() * 8);
+    let mut damaged = message.clone();
+    damaged[damaged_bit / 8] ^= 1 << (damaged_bit % 8);
+    let refused = decode_message::<Vote>("message", damaged.freeze());
+    assert!(refused.is_err(), "a damaged message is accepted");
+
+    let message = message.freeze();
+    let bytes = message.slice(..bytes.len());
+    returns::<AppendRequest>(&bytes);
+    returns::<AppendResponse>(&bytes);
+    returns::<VoteRequest>(&bytes);
+    returns::<VoteResponse>(&bytes);
+    returns::<ChunkAnswer>(&bytes);
+    if let Ok(chunk) = decode_message::<Chunk>("message", message) {
+        returns::<Chunk>(&bytes);
+        receive(chunk);
+    }
+}
+
+/// Valid inputs of [`raft_message`].
+#[must_use]
+pub fn raft_messages() -> Vec<Vec<u8>> {
+    let (vote, last_log_id) = (Vote::new(3, 1), Some(log_id(9)));
+    let append = AppendRequest {
+        vote,
+        prev_log_id: last_log_id,
+        leader_commit: None,
+        entries: entries(),
+    };
+    let granted = VoteResponse {
+        vote,
+        vote_granted: true,
+        last_log_id,
+    };
+    let chunk = Chunk {
+        stream: 7,
+        number: 0,
+        vote,
+        progress: Progress::default(),
+        rows: vec![
+            (Bytes::from_static(b"\x03alice\0"), None),
+            (Bytes::from_static(b"\x04"), Some(Bytes::from_static(b"x"))),
+        ],
+        total: Some(super::snapshot::Total::default()),
+    };
+    let messages = [
+        encode(&append),
+        encode(&AppendResponse::PartialSuccess(last_log_id)),
+        encode(&AppendResponse::HigherVote(vote)),
+        encode(&VoteRequest { vote, last_log_id }),
+        encode(&granted),
+        encode(&chunk),
+        encode(&ChunkAnswer::Refused("no room".to_owned())),
+    ];
+    messages.iter().map(|message| message.to_vec()).collect()
+}
+
+/// Encodings are compared, because some lists are sorted when they are decoded.
+fn returns<T: Code>(bytes: &Bytes) {
+    if let Ok(value) = decode::<T>("value", bytes.clone()) {
+        let encoded = encode(&value);
+        let again: T = decode("value", encoded.clone()).expect("it was just encoded");
+        assert_eq!(encode(&again), encoded, "the value changes");
+    }
+}
+
+/// Receives a snapshot that begins with this chunk.
+fn receive(chunk: Chunk) {
+    let store = Arc::new(MemoryStore::new());
+    let states = States::open(store, ShardId(0), ReplicaId(1)).expect("the store is empty");
+    let mut writer = ChunkWriter::new(states.reserve(), &chunk);
+    // The chunk may be refused.
+    let _ = writer.accept(&states, chunk);
+}
+
+fn log_id(index: u64) -> LogId {
+    LogId::new(openraft::CommittedLeaderId::new(3, 1), index)
+}
+
+fn membership() -> Membership {
+    let nodes = (1..=3).map(|id| (id, NodeId::from_bytes([id as u8; 16])));
+    let nodes: BTreeMap<u64, NodeId> = nodes.collect();
+    Membership::new(vec![nodes.keys().copied().collect()], nodes)
+}
+
+fn entries() -> Vec<Entry> {
+    let payloads = [
+        Payload::Blank,
+        Payload::Normal(BatchBytes(Bytes::from_static(b"a batch"))),
+        Payload::Membership(membership()),
+    ];
+    let entries = payloads.into_iter().zip(10..);
+    entries
+        .map(|(payload, index)| Entry {
+            log_id: log_id(index),
+            payload,
+        })
+        .collect()
+}

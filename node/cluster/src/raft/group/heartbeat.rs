@@ -1,0 +1,127 @@
+//! The heartbeats of all groups on a node: one call to each other node.
+//!
+//! A heartbeat through openraft wakes the group's core, one task for each follower, and the follower's core. On a node with
+//! many idle shards that is most of the work. But a follower only needs to know that its leader is there. So most heartbeats
+//! carry only that, and bypass openraft's cores on both sides.
+//!
+//! At least every `Timing::core_silence_max` the cores must exchange a heartbeat themselves. It tells followers what is
+//! committed. And it ends the lead of a leader whose core hangs or whose entries do not arrive.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use roost_base::types::{NodeId, ReplicaId};
+use roost_proto::peer::{Heartbeat, Heartbeats, HeartbeatsAnswer, Request, request, response};
+
+use super::{RaftGroup, Role};
+use crate::peer::{Lane, Peers};
+
+/// The heartbeats for one node, each with the group that sends it.
+type Told = Vec<(Arc<RaftGroup>, Heartbeat)>;
+
+/// Sends the heartbeats of these groups, and does not wait for the answers.
+pub async fn send(groups: impl IntoIterator<Item = Arc<RaftGroup>>, peers: &Arc<dyn Peers>) {
+    let mut calls: BTreeMap<NodeId, Told> = BTreeMap::new();
+    for group in groups {
+        match group.heartbeats() {
+            Some(heartbeats) => {
+                for (node, heartbeat) in heartbeats {
+                    let told = calls.entry(node).or_default();
+                    told.push((Arc::clone(&group), heartbeat));
+                }
+            }
+            None => group.speak().await,
+        }
+    }
+    for (node, told) in calls {
+        tokio::spawn(tell(Arc::clone(peers), node, told));
+    }
+}
+
+impl RaftGroup {
+    /// The heartbeats that this group has to send now, and their target nodes; `None` if openraft's core must send them. A
+    /// replica that has just answered gets none: the entries that it answered have already shown it that the leader is there.
+    fn heartbeats(&self) -> Option<Vec<(NodeId, Heartbeat)>> {
+        let term = match &*self.lead.borrow() {
+            lead if lead.role == Role::Leader => lead.term,
+            _ => return Some(Vec::new()),
+        };
+        if let Some(index) = self.state.needed_from() {
+            self.contact.set_needed_from(index);
+        }
+        let silent = self.contact.silent(self.timing.heartbeat / 2);
+        if silent.is_empty() {
+            return Some(Vec::new());
+        }
+        let (lately, timing) = (self.timing.quorum_silence_max(), self.timing);
+        let is_well = self.contact.quorum_silence() < lately
+            && self
+                .contact
+                .cores_answered(lately, timing.core_silence_max())
+            && self.log.syncs_within(timing.heartbeat);
+        // If every replica acts on committed entries, the core sends the heartbeats: they report each commit at once.
+        if !is_well || self.is_watched_everywhere {
+            return None;
+        }
+        let needed_from = self.contact.needed_from();
+        let heartbeats = silent.into_iter().map(|(to, node)| {
+            let heartbeat = Heartbeat {
+                replica: to.0,
+                term,
+                leader: self.replica.0,
+                needed_from,
+            };
+            (node, heartbeat)
+        });
+        Some(heartbeats.collect())
+    }
+
+    /// Makes openraft's core send a heartbeat to all members. Returns at once.
+    async fn speak(&self) {
+        // An error means that the group has stopped. Then no heartbeat is needed.
+        let _ = self.raft.trigger().heartbeat().await;
+    }
+}
+
+/// Errors are ignored here. A dead node is detected by the age of its last answer.
+async fn tell(peers: Arc<dyn Peers>, node: NodeId, told: Told) {
+    let (groups, heartbeats): (Vec<Arc<RaftGroup>>, Vec<_>) = told.into_iter().unzip();
+    // After this time the followers may have another leader, and the answer is of no use.
+    let within = groups.iter().map(|group| group.timing.election_min).max();
+    let request = Request {
+        request: Some(request::Request::Heartbeats(Heartbeats {
+            heartbeats: heartbeats.clone(),
+        })),
+    };
+    let answer = peers
+        .call(node, Lane::Control, within.unwrap_or_default(), request)
+        .await;
+    let Some(response::Response::Heartbeats(answer)) = answer.ok().and_then(|a| a.response) else {
+        return;
+    };
+    let lacking: BTreeSet<u64> = answer.lacking.into_iter().collect();
+    for (group, heartbeat) in groups.into_iter().zip(heartbeats) {
+        if lacking.contains(&heartbeat.replica) {
+            group.speak().await
+        } else {
+            group.contact.note_answer(ReplicaId(heartbeat.replica))
+        }
+    }
+}
+
+/// Processes the heartbeats that another node has sent to these groups.
+pub fn hear(
+    groups: impl IntoIterator<Item = Arc<RaftGroup>>,
+    heartbeats: &Heartbeats,
+) -> HeartbeatsAnswer {
+    let groups = groups.into_iter().map(|group| (group.replica().0, group));
+    let groups: BTreeMap<u64, Arc<RaftGroup>> = groups.collect();
+    let heartbeats = heartbeats.heartbeats.iter();
+    let lacking = heartbeats.filter(|heartbeat| {
+        let group = groups.get(&heartbeat.replica);
+        !group.is_some_and(|group| group.follower.hear(heartbeat))
+    });
+    HeartbeatsAnswer {
+        lacking: lacking.map(|heartbeat| heartbeat.replica).collect(),
+    }
+}

@@ -1,0 +1,440 @@
+//! One replica of a shard: its Raft group as the layers above see it.
+//!
+//! Promises: a proposal is answered only after it is applied, and it is applied only after it is durable on a majority. Votes
+//! and log entries are durable before they are answered. A group never retries, never batches and never reads a wall clock: the
+//! layer above decides what is proposed, when, and how long it waits. A group sends *no* heartbeats itself. The node's ticker
+//! sends those of all its groups every [`Timing::heartbeat`] ([`heartbeat`]), and stops when the disk hangs.
+//!
+//! The other files: [`state`] is what the layers above can see of a group, [`members`] changes its members, [`leader_transfer`] moves
+//! its leadership, and [`purge`] removes old log entries.
+
+pub mod heartbeat;
+mod leader_transfer;
+mod members;
+mod purge;
+mod state;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use bytes::Bytes;
+use openraft::error::{CheckIsLeaderError, ClientWriteError, InitializeError, RaftError};
+use parking_lot::Mutex;
+use prost::Message as _;
+use roost_base::types::{NodeId, ReplicaId, ShardId};
+use roost_proto::peer::failure::Reason;
+use roost_proto::peer::raft_request::Body;
+use roost_proto::peer::{Failure, RaftRequest, RaftResponse};
+use roost_proto::storage::{Batch, Outcome};
+use roost_state::shard::Machine;
+use roost_state::storage;
+use roost_state::storage::Store;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+pub use self::members::{ChangeError, Copies, Members, Step};
+use self::state::RestartPoint;
+pub use self::state::{Failed, Lead, LogEnd, Role, State, StateWatch};
+use super::adapter::{self, LinkFactory, StateMachine};
+use super::apply::{Applier, EffectSink, States, View};
+use super::election::{Candidate, Voter};
+use super::error::{FoundError, ProposeError, ReadError, failure};
+use super::log::{Collector, LogStore};
+use super::replication::{Contact, Follower, Local, Remotes};
+use super::snapshot::{Export, Receiving, SnapshotLimits, SnapshotReceiver};
+use super::timing::Timing;
+use super::types::{BatchBytes, Payload, Raft};
+use crate::peer::Peers;
+use crate::syncer::Syncer;
+
+/// The parts and settings of a group.
+pub struct GroupConfig {
+    /// The shard, for log lines only.
+    pub shard: ShardId,
+    /// The id of this replica. Its row in the store, if there is one, names the current generation of its state.
+    pub replica: ReplicaId,
+    /// The node's store.
+    pub store: Arc<dyn Store>,
+    /// The node's syncer for the same store.
+    pub syncer: Arc<Syncer>,
+    /// The state machine that applies batches.
+    pub machine: Arc<dyn Machine>,
+    /// The links to the other nodes.
+    pub peers: Arc<dyn Peers>,
+    /// Must be the same in the whole cluster.
+    pub timing: Timing,
+    /// How many bytes of the newest log entries are cached in memory.
+    pub log_cache_bytes_max: usize,
+    /// The node's rate limit for snapshots.
+    pub pace: Arc<SnapshotLimits>,
+    /// Takes the effects of applied entries; see [`EffectSink`].
+    pub effects: EffectSink,
+}
+
+/// The Raft group of one replica. End it with [`RaftGroup::shutdown`].
+pub struct RaftGroup {
+    replica: ReplicaId,
+    pub(super) raft: Raft,
+    state: StateWatch,
+    lead: watch::Receiver<Lead>,
+    has_gathered: Arc<AtomicBool>,
+    states: Arc<States>,
+    log: LogStore,
+    follower: Follower,
+    voter: Voter,
+    snapshots: SnapshotReceiver,
+    collector: Mutex<Collector>,
+    contact: Contact,
+    timing: Timing,
+    /// See [`Machine::is_watched_everywhere`].
+    is_watched_everywhere: bool,
+    /// Updates `lead`.
+    following: JoinHandle<()>,
+    /// Starts elections.
+    candidate: JoinHandle<()>,
+}
+
+/// Pause before a failed quorum check is repeated, for followers with slow disks.
+const READ_AGAIN: Duration = Duration::from_millis(10);
+
+/// Among so many entries at the end of the log, [`RaftGroup::log_end`] looks for a batch. Elections and changes of members add others.
+const NEWEST_ENTRIES: u64 = 16;
+
+impl RaftGroup {
+    /// Reads the position of the replica's state and the log entries after it, makes both durable, and then joins the group.
+    ///
+    /// # Errors
+    /// [`storage::Error::Corrupt`]: the replica is damaged and has to be renewed. Others: the node has to end.
+    pub async fn open(config: GroupConfig) -> Result<Self, storage::Error> {
+        let replica = config.replica;
+        let states = Arc::new(States::open(config.store.clone(), config.shard, replica)?);
+        let log = LogStore::open(
+            replica,
+            config.store,
+            config.syncer,
+            config.log_cache_bytes_max,
+            states.progress()?.applied,
+        )
+        .await?;
+        let is_watched_everywhere = config.machine.is_watched_everywhere();
+        let applier = Applier::open(replica, states.clone(), config.machine, config.effects)?;
+        let has_gathered = applier.has_gathered();
+        let machine = StateMachine::new(applier, states.clone(), log.clone());
+        let (contact, timing) = (Contact::new(replica), config.timing);
+        let remotes = Remotes {
+            me: replica,
+            peers: config.peers,
+            timing,
+            contact: contact.clone(),
+        };
+        let links = LinkFactory {
+            remotes: remotes.clone(),
+            log: log.clone(),
+            pace: config.pace,
+        };
+        let restart = RestartPoint::of(&log);
+        let settings = Arc::new(adapter::config(&timing, &config.shard.to_string()));
+        let raft = Raft::new(replica.0, settings, links, log.clone(), machine).await;
+        let raft = raft.map_err(|fatal| {
+            log.fault()
+                .first()
+                .unwrap_or_else(|| storage::Error::Corrupt {
+                    what: "log and state",
+                    detail: fatal.to_string(),
+                })
+        })?;
+        let (lead, follow) = state::follow(&raft, contact.clone(), restart);
+        let state = StateWatch::new(&raft, states.clone(), log.fault().clone(), restart);
+        let local = Local {
+            raft,
+            log,
+            contact,
+            timing,
+        };
+        let candidate = Candidate {
+            local: local.clone(),
+            remotes,
+        };
+        Ok(Self {
+            replica,
+            follower: Follower::new(local.clone()),
+            voter: Voter(local.clone()),
+            snapshots: SnapshotReceiver::new(local.clone(), states.clone()),
+            collector: Mutex::new(Collector::new(local.log.extent())),
+            following: tokio::spawn(follow),
+            candidate: tokio::spawn(candidate.run()),
+            state,
+            lead,
+            has_gathered,
+            states,
+            raft: local.raft,
+            log: local.log,
+            contact: local.contact,
+            timing,
+            is_watched_everywhere,
+        })
+    }
+
+    /// The id of this replica.
+    #[must_use]
+    pub fn replica(&self) -> ReplicaId {
+        self.replica
+    }
+
+    /// Initializes a new group. Every founding member calls it with the same members. On a group that is already initialized it
+    /// does nothing.
+    ///
+    /// # Errors
+    /// [`FoundError`].
+    pub async fn initialize(&self, members: BTreeMap<ReplicaId, NodeId>) -> Result<(), FoundError> {
+        if !members.contains_key(&self.replica) {
+            return Err(FoundError::NotAMember);
+        }
+        let members: BTreeMap<u64, NodeId> = members
+            .into_iter()
+            .map(|(replica, node)| (replica.0, node))
+            .collect();
+        match self.raft.initialize(members).await {
+            Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
+            Err(RaftError::APIError(InitializeError::NotInMembers(_))) => {
+                Err(FoundError::NotAMember)
+            }
+            Err(RaftError::Fatal(_)) => Err(FoundError::Stopped),
+        }
+    }
+
+    /// Proposes an encoded `storage.Batch` and waits until this replica has applied it or no longer leads. Without a majority
+    /// this waits without limit. Drop the future to stop waiting; it is then unknown whether the proposal is committed.
+    ///
+    /// # Errors
+    /// [`ProposeError`].
+    pub async fn propose(&self, batch: Bytes) -> Result<Vec<Outcome>, ProposeError> {
+        let over = self.leadership_ends();
+        let answer = self.raft.client_write_ff(BatchBytes(batch)).await;
+        let answer = answer.map_err(|_| ProposeError::Stopped)?;
+        let answer = tokio::select! {
+            biased;
+            answer = answer => answer,
+            // openraft never answers a proposal if an installed snapshot has replaced its log entry.
+            () = over => return Err(ProposeError::Unknown),
+        };
+        match answer {
+            Ok(Ok(written)) => Ok(written.data.0),
+            Ok(Err(ClientWriteError::ForwardToLeader(to))) => Err(ProposeError::NotLeader {
+                hint: to.leader_node,
+            }),
+            // openraft refuses only changes of members with this error.
+            Ok(Err(ClientWriteError::ChangeMembershipError(_))) | Err(_) => {
+                Err(ProposeError::Unknown)
+            }
+        }
+    }
+
+    /// Completes when the current leadership of this replica ends, or when a newer term begins.
+    fn leadership_ends(&self) -> impl Future<Output = ()> + use<> {
+        let mut lead = self.lead();
+        let (led, term) = {
+            let lead = lead.borrow_and_update();
+            (lead.role == Role::Leader, lead.term)
+        };
+        async move {
+            let over = |now: &Lead| now.term > term || led && now.role != Role::Leader;
+            // If the group has stopped, openraft answers the proposal itself.
+            if lead.wait_for(over).await.is_err() {
+                std::future::pending().await
+            }
+        }
+    }
+
+    /// Returns when [`RaftGroup::view`] contains everything that any leader accepted before this call: a majority has confirmed
+    /// that this replica leads, and this replica has applied all committed entries. Each call costs a round of heartbeats, so
+    /// let concurrent reads share one call.
+    ///
+    /// # Errors
+    /// [`ReadError`].
+    pub async fn confirm_read(&self) -> Result<(), ReadError> {
+        // openraft waits only one heartbeat interval, and a follower does not answer while it syncs entries.
+        let until = Instant::now() + self.log.election_syncs();
+        loop {
+            match self.confirm_once().await {
+                Err(ReadError::NoQuorum) if Instant::now() < until => {
+                    tokio::time::sleep(READ_AGAIN).await;
+                }
+                confirmed => return confirmed,
+            }
+        }
+    }
+
+    async fn confirm_once(&self) -> Result<(), ReadError> {
+        match self.raft.ensure_linearizable().await {
+            Ok(_) => self.own_term_is_applied().await,
+            Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(to))) => {
+                Err(ReadError::NotLeader {
+                    hint: to.leader_node,
+                })
+            }
+            Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_))) => {
+                Err(ReadError::NoQuorum)
+            }
+            Err(RaftError::Fatal(_)) => Err(ReadError::Stopped),
+        }
+    }
+
+    /// Waits until the state contains an entry of this leader's own term. openraft does not check this for a leader that was
+    /// restarted within its term, and its state may lack entries that it committed before the restart.
+    async fn own_term_is_applied(&self) -> Result<(), ReadError> {
+        let mut lead = self.lead();
+        let applied = lead.wait_for(|lead| lead.role != Role::Leader || lead.applied_own_term);
+        let within = self.timing.election_max.max(self.log.election_syncs());
+        let applied = tokio::time::timeout(within, applied).await;
+        let lead = applied
+            .map_err(|_| ReadError::NoQuorum)?
+            .map_err(|_| ReadError::Stopped)?;
+        match lead.role {
+            Role::Leader => Ok(()),
+            _ => Err(ReadError::NotLeader {
+                hint: lead.leader.map(|(_, node)| node),
+            }),
+        }
+    }
+
+    /// The applied state of this replica. See [`RaftGroup::confirm_read`] for when it may be served. On a follower it is at least
+    /// as new as the last [`RaftGroup::catch_up`].
+    #[must_use]
+    pub fn view(&self) -> View {
+        self.states.view()
+    }
+
+    /// Freezes the applied state.
+    ///
+    /// # Errors
+    /// Errors of the store, and damage to the state.
+    pub fn export(&self) -> Result<Export, storage::Error> {
+        let frozen = self.states.freeze()?;
+        Ok(Export::new(frozen, self.timing.snapshot_life))
+    }
+
+    /// The state as it was after the newest entry with a `Compare` command, once. Call it regularly: the state is frozen until then.
+    #[must_use]
+    pub fn take_compared(&self) -> Option<Export> {
+        let frozen = self.states.take_compared()?;
+        Some(Export::new(frozen, self.timing.snapshot_life))
+    }
+
+    /// The current state of this group, and a way to wait for changes.
+    #[must_use]
+    pub fn state(&self) -> StateWatch {
+        self.state.clone()
+    }
+
+    /// The current leader of this group, and a way to wait for changes.
+    #[must_use]
+    pub fn lead(&self) -> watch::Receiver<Lead> {
+        self.lead.clone()
+    }
+
+    /// How many entries this replica has still to apply, of those in its log and those that a leader has reported as committed.
+    /// `None` while this is unknown: on a follower until a leader has sent an append since the group was opened, on a leader
+    /// until a majority has answered. A replica that led before a restart leads again at once, with an unknown lag.
+    #[must_use]
+    pub fn lag_entries(&self) -> Option<u64> {
+        let state = self.state.now();
+        let own = state.last_log.unwrap_or_default();
+        let known = match (state.role, self.follower.known_committed()) {
+            (Role::Leader, _) if state.quorum_age.is_some() => own,
+            (Role::Leader, _) | (_, 0) => return None,
+            (_, committed) => own.max(committed),
+        };
+        Some(known.saturating_sub(state.last_applied.unwrap_or_default()))
+    }
+
+    /// How far this replica's log reaches.
+    ///
+    /// # Errors
+    /// Errors of the store, and damage to the log.
+    pub fn log_end(&self) -> Result<LogEnd, storage::Error> {
+        let Some(last) = self.log.last() else {
+            return Ok(LogEnd::default());
+        };
+        let first = last.index.saturating_sub(NEWEST_ENTRIES);
+        let entries = self.log.read(first..=last.index, usize::MAX)?;
+        let newest_ms = entries.iter().rev().find_map(|entry| match &entry.payload {
+            Payload::Normal(BatchBytes(bytes)) => Some(Batch::decode(&bytes[..]).ok()?.time_ms),
+            _ => None,
+        });
+        Ok(LogEnd {
+            term: last.leader_id.term,
+            index: last.index,
+            newest_ms: newest_ms.unwrap_or_default(),
+        })
+    }
+
+    /// Received appends that are not answered yet.
+    #[must_use]
+    pub fn waiting_appends(&self) -> usize {
+        self.follower.waiting_appends()
+    }
+
+    /// The snapshot that this replica is receiving, if any.
+    #[must_use]
+    pub fn receiving(&self) -> Option<Receiving> {
+        self.snapshots.receiving()
+    }
+
+    /// Answers a request of another replica. A request for a different replica id is refused: a message for a removed replica
+    /// must never reach its replacement.
+    ///
+    /// # Errors
+    /// The failure to send back.
+    pub async fn handle(&self, request: RaftRequest) -> Result<RaftResponse, Failure> {
+        if request.replica != self.replica.0 {
+            let message = "this node has a different replica of the shard";
+            return Err(failure(Reason::NoReplica, message));
+        }
+        let body = match request.body {
+            Some(Body::Append(bytes)) => self.follower.append(bytes, request.needed_from).await,
+            Some(Body::Vote(bytes)) => self.voter.vote(bytes).await,
+            Some(Body::PreVote(bytes)) => self.voter.pre_vote(bytes),
+            // Boxed, because it is rare and large: inline, the future of every append would be as large.
+            Some(Body::SnapshotChunk(bytes)) => Box::pin(self.snapshots.chunk(bytes)).await,
+            None => Err(failure(Reason::Internal, "an empty request")),
+        };
+        Ok(RaftResponse { body: body? })
+    }
+
+    /// How long this replica has been without a sign of a leader and without answers from a majority of the voters. A leader
+    /// counts only the answers: its own heartbeats do not show that it is connected.
+    #[must_use]
+    pub fn silence(&self) -> Duration {
+        let majority = self.contact.quorum_silence();
+        match self.lead.borrow().role {
+            Role::Leader => majority,
+            _ => majority.min(self.contact.leader_at().elapsed()),
+        }
+    }
+
+    /// Time since another replica last answered this one, or since this one was opened.
+    #[must_use]
+    pub fn silence_of(&self, replica: ReplicaId) -> Duration {
+        self.contact.silence_of(replica)
+    }
+
+    /// Stops the group and waits until it no longer writes. Then the same replica may be opened again.
+    pub async fn shutdown(&self) {
+        self.states.close();
+        if self.raft.shutdown().await.is_err() {
+            tracing::warn!(replica = %self.replica, "the group had already stopped because of an error");
+        }
+    }
+}
+
+impl Drop for RaftGroup {
+    fn drop(&mut self) {
+        self.states.close();
+        self.following.abort();
+        self.candidate.abort();
+    }
+}

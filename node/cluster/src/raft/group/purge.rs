@@ -1,0 +1,79 @@
+//! When a group purges its log, and applies what it has deferred.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use roost_state::storage;
+use tokio::time::Instant;
+
+use super::super::log::Keep;
+use super::super::types::Metrics;
+use super::RaftGroup;
+
+/// How long a log purge waits until openraft has noted the current snapshot.
+const LOOK_MAX: Duration = Duration::from_secs(5);
+
+impl RaftGroup {
+    /// Applies the entries that this replica deferred as a follower, and purges log entries that all replicas have. Call it
+    /// regularly: nothing else limits how old [`RaftGroup::view`] becomes, and log entries that stay longer are flushed from the
+    /// store's memory to its files.
+    ///
+    /// # Errors
+    /// As [`RaftGroup::collect`].
+    pub async fn catch_up(&self) -> Result<(), storage::Error> {
+        let purged = self.purge(None).await?;
+        if purged.is_none() && self.has_gathered.load(Ordering::Relaxed) {
+            // openraft's snapshot call applies all deferred entries first. An error ends the group and is visible in its state.
+            let _ = self.raft.get_snapshot().await;
+        }
+        Ok(())
+    }
+
+    /// Purges the log entries that all replicas have, and those that exceed `keep`. Returns the index up to which openraft was
+    /// asked to purge, if any. Call it several times within [`Keep::age`]: the age of an entry counts from the last call before
+    /// the entry was written.
+    ///
+    /// # Errors
+    /// What the store reports while generations that were replaced or never finished are removed.
+    pub async fn collect(&self, keep: Keep) -> Result<Option<u64>, storage::Error> {
+        self.purge(Some(keep)).await
+    }
+
+    async fn purge(&self, keep: Option<Keep>) -> Result<Option<u64>, storage::Error> {
+        self.snapshots.forget_silent().await?;
+        self.states.sweep()?;
+        let (extent, needed_from) = (self.log.extent(), self.contact.needed_from());
+        let target = {
+            let mut collector = self.collector.lock();
+            collector.target(extent, needed_from, keep, Instant::now())
+        };
+        // Only applied entries can be purged. A group that has applied nothing has no snapshot either.
+        let upto = target.min(self.state.now().last_applied);
+        let Some(upto) = upto.filter(|_| upto > extent.purged) else {
+            return Ok(None);
+        };
+        if self.raft.trigger().snapshot().await.is_err() {
+            return Ok(None);
+        }
+        let wait = self.raft.wait(Some(LOOK_MAX));
+        let looked = |metrics: &Metrics| metrics.snapshot.is_some_and(|id| id.index >= upto);
+        if wait
+            .metrics(looked, "openraft has noted the current snapshot")
+            .await
+            .is_err()
+        {
+            return Ok(None);
+        }
+        if self.raft.trigger().purge_log(upto).await.is_err() {
+            return Ok(None);
+        }
+        self.collector.lock().purged(upto);
+        Ok(Some(upto))
+    }
+
+    /// The size of the log, in bytes.
+    #[must_use]
+    pub fn log_bytes(&self) -> u64 {
+        self.collector.lock().kept_bytes(self.log.extent())
+    }
+}

@@ -1,0 +1,366 @@
+//! The state of a group as the layers above see it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::error::Fatal;
+use openraft::metrics::RaftServerMetrics;
+use roost_base::types::{NodeId, ReplicaId};
+use roost_state::storage::Error;
+use tokio::sync::watch;
+
+use super::super::apply::States;
+use super::super::error::{Fault, Stopped};
+use super::super::log::LogStore;
+use super::super::replication::Contact;
+use super::super::types::{LogId, Membership, Metrics, Raft, ServerState, Vote};
+
+/// The current role of a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// Leads the group and proposes entries.
+    Leader,
+    /// Follows a leader, and votes.
+    Follower,
+    /// Has started an election.
+    Candidate,
+    /// Receives entries but has no vote: not yet a member, or being added.
+    Learner,
+    /// The group has ended. [`State::failed`] is set if it ended because of an error.
+    Stopped,
+}
+
+/// Why a group stopped by itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Failed {
+    /// The log or the state is damaged. The replica never votes or acknowledges again, and must be renewed.
+    Corrupt(String),
+    /// The store failed, or was written by a newer version. The node must end.
+    Store(String),
+    /// openraft's core ended for another reason, which is a bug. The supervisor may open the group again.
+    Died(String),
+}
+
+/// The state of a group as this replica knows it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct State {
+    /// The role of this replica.
+    pub role: Role,
+    /// The newest term that this replica has seen. **Not unique to a leader**: in openraft two replicas may lead in one term,
+    /// one after the other, first the one with the lower replica id. Only the pair (term, replica id) is unique and rises.
+    pub term: u64,
+    /// The leader and its node, if known.
+    pub leader: Option<(ReplicaId, NodeId)>,
+    /// Index of the last entry in its log.
+    pub last_log: Option<u64>,
+    /// Index of the last committed entry that was given to the state. A follower may apply it later.
+    pub last_applied: Option<u64>,
+    /// Leader only: the state contains the first entry of the leader's own term, and so everything accepted before. After a
+    /// restart within its term it contains everything that the log held at the restart. Until then the leader must serve
+    /// neither reads nor attachments.
+    pub applied_own_term: bool,
+    /// Leader only: time since a majority last answered.
+    pub quorum_age: Option<Duration>,
+    /// Leader only: up to which index the log of each other replica is known to agree.
+    pub matched: BTreeMap<ReplicaId, Option<u64>>,
+    /// All members and their nodes.
+    pub members: BTreeMap<ReplicaId, NodeId>,
+    /// The members with a vote. During a change of members, those of the old and the new set.
+    pub voters: Vec<ReplicaId>,
+    /// The voters are changing: the old and the new set both count.
+    pub voters_change: bool,
+    /// Index up to which the log has been purged.
+    pub purged: Option<u64>,
+    /// The generation of the current state. It rises when a snapshot is installed; no effects are emitted for the changes in
+    /// that snapshot.
+    pub generation: u32,
+    /// Set when the group stopped by itself.
+    pub failed: Option<Failed>,
+}
+
+/// The leader and the voters. These change seldom. Code that runs for every message, or waits for a change of leader, uses this
+/// instead of [`State`], which changes with every entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Lead {
+    /// See [`State::role`].
+    pub role: Role,
+    /// See [`State::term`].
+    pub term: u64,
+    /// See [`State::leader`].
+    pub leader: Option<(ReplicaId, NodeId)>,
+    /// See [`State::applied_own_term`].
+    pub applied_own_term: bool,
+    /// Leader only: a majority has answered since this replica became the leader.
+    pub is_followed: bool,
+    /// The nodes of [`State::voters`]. A node appears twice while a replica on it is renewed.
+    pub voters: Vec<NodeId>,
+}
+
+/// How far the log of a replica reaches. Of several replicas, the one with the highest term, and then the highest index, has every
+/// entry that was committed on any of them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LogEnd {
+    /// The term of the last entry.
+    pub term: u64,
+    /// Its index.
+    pub index: u64,
+    /// The time of the newest batch in the log, milliseconds since the Unix epoch; 0 if the log has none any more.
+    pub newest_ms: u64,
+}
+
+impl Lead {
+    /// The nodes of the voters, each once.
+    #[must_use]
+    pub fn voting_nodes(&self) -> BTreeSet<NodeId> {
+        self.voters.iter().copied().collect()
+    }
+}
+
+impl State {
+    /// Whether this replica leads and may serve reads and attachments.
+    #[must_use]
+    pub fn serves(&self) -> bool {
+        self.role == Role::Leader && self.applied_own_term
+    }
+
+    /// Whether a replica's log is so close to this leader's log that it catches up during a short pause in proposals.
+    #[must_use]
+    pub fn nearly_caught_up(&self, replica: ReplicaId) -> bool {
+        /// As many entries as a follower appends in a few round trips.
+        const NEAR_ENTRIES: u64 = 1_000;
+        let matched = self.matched.get(&replica).copied().flatten();
+        self.role == Role::Leader
+            && self.last_log.is_some()
+            && matched.map(|index| index + NEAR_ENTRIES) >= self.last_log
+    }
+
+    /// Whether a replica's log is known to contain all entries of this leader's log.
+    #[must_use]
+    pub fn caught_up(&self, replica: ReplicaId) -> bool {
+        let matched = self.matched.get(&replica).copied().flatten();
+        self.role == Role::Leader && self.last_log.is_some() && matched == self.last_log
+    }
+}
+
+/// The vote and the last index in the log when the replica was opened. openraft's metrics do not contain them until its core
+/// has run.
+///
+/// A leader that is opened again within its term leads at once. It may have committed and answered all entries in its log, but
+/// its state may be older: only the part that was on disk is left. openraft would confirm reads of that old state.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RestartPoint {
+    vote: Vote,
+    last_log: Option<u64>,
+}
+
+/// Reads the state of a group. Each read builds a new [`State`]; for frequent reads use [`Lead`].
+#[derive(Clone)]
+pub struct StateWatch {
+    metrics: watch::Receiver<Metrics>,
+    states: Arc<States>,
+    fault: Fault,
+    restart: RestartPoint,
+}
+
+type ServerMetrics = RaftServerMetrics<u64, NodeId>;
+
+impl StateWatch {
+    pub(super) fn new(
+        raft: &Raft,
+        states: Arc<States>,
+        fault: Fault,
+        restart: RestartPoint,
+    ) -> Self {
+        let metrics = raft.metrics();
+        Self {
+            metrics,
+            states,
+            fault,
+            restart,
+        }
+    }
+
+    /// The current state.
+    #[must_use]
+    pub fn now(&self) -> State {
+        // Check this first: metrics that are read after the end are final.
+        let is_over = self.metrics.has_changed().is_err();
+        let mut state = self.describe(&self.metrics.borrow());
+        if is_over && state.role != Role::Stopped {
+            state.role = Role::Stopped;
+            state.failed = Some(Failed::Died("openraft's core panicked".to_owned()));
+        }
+        state
+    }
+
+    /// Waits until `is_so` accepts the state, and returns that state. Wakes the caller at every entry.
+    ///
+    /// # Errors
+    /// [`Stopped`] when it has ended and will never be so.
+    pub async fn wait_for(&mut self, is_so: impl Fn(&State) -> bool) -> Result<State, Stopped> {
+        loop {
+            self.metrics.mark_unchanged();
+            let state = self.now();
+            if is_so(&state) {
+                return Ok(state);
+            }
+            if self.metrics.changed().await.is_err() {
+                return Some(self.now()).filter(is_so).ok_or(Stopped);
+            }
+        }
+    }
+
+    /// Leader only: index of the first log entry that another replica is not known to have.
+    pub(super) fn needed_from(&self) -> Option<u64> {
+        let metrics = self.metrics.borrow();
+        let replication = metrics.replication.as_ref()?;
+        let members = metrics.membership_config.membership().nodes();
+        let mut others = members.filter(|(id, _)| **id != metrics.id);
+        let next = |last: Option<u64>| last.map_or(0, |last| last + 1);
+        others.try_fold(next(metrics.last_log_index), |least, (id, _)| {
+            // A new leader's metrics do not contain the other replicas at first. The result is then unknown.
+            let matched = replication.get(id)?;
+            Some(least.min(next(matched.map(|id| id.index))))
+        })
+    }
+
+    fn describe(&self, metrics: &Metrics) -> State {
+        let membership = metrics.membership_config.membership();
+        let role = role(metrics.state);
+        let replication = metrics.replication.iter().flatten();
+        let failure = metrics.running_state.as_ref().err();
+        State {
+            role,
+            term: metrics.current_term,
+            leader: leader(metrics.current_leader, membership),
+            last_log: metrics.last_log_index,
+            last_applied: metrics.last_applied.map(|id| id.index),
+            applied_own_term: role == Role::Leader
+                && self
+                    .restart
+                    .has_applied_own_term(metrics.vote, metrics.last_applied),
+            quorum_age: metrics.millis_since_quorum_ack.map(Duration::from_millis),
+            matched: replication
+                .filter(|(id, _)| **id != metrics.id)
+                .map(|(id, matched)| (ReplicaId(*id), matched.map(|id| id.index)))
+                .collect(),
+            members: membership
+                .nodes()
+                .map(|(id, node)| (ReplicaId(*id), *node))
+                .collect(),
+            voters: membership.voter_ids().map(ReplicaId).collect(),
+            voters_change: membership.get_joint_config().len() > 1,
+            purged: metrics.purged.map(|id| id.index),
+            generation: self.states.home().generation,
+            failed: failure.and_then(|fatal| failed(fatal, &self.fault)),
+        }
+    }
+}
+
+impl RestartPoint {
+    /// Call it before anything is appended.
+    pub(super) fn of(log: &LogStore) -> Self {
+        Self {
+            vote: log.vote(),
+            last_log: log.last().map(|id| id.index),
+        }
+    }
+
+    /// See [`State::applied_own_term`]. Compares the leader id, not only the term: two replicas may lead in one term, one after
+    /// the other.
+    fn has_applied_own_term(&self, vote: Vote, applied: Option<LogId>) -> bool {
+        let in_same_term = vote.leader_id == self.vote.leader_id;
+        let has_caught_up = !in_same_term || applied.map(|id| id.index) >= self.last_log;
+        has_caught_up && applied.map(|id| id.leader_id) == Some(vote.leader_id)
+    }
+}
+
+/// Follows the leadership of a group until the group ends. Returns a receiver for it, and the task to run.
+///
+/// openraft's metrics change several times with every entry, and reading them each time would cost a large part of Raft's own
+/// work. Its server metrics change seldom.
+pub(super) fn follow(
+    raft: &Raft,
+    contact: Contact,
+    restart: RestartPoint,
+) -> (watch::Receiver<Lead>, impl Future<Output = ()> + use<>) {
+    let (mut server, mut metrics) = (raft.server_metrics(), raft.metrics());
+    let first = {
+        let server = server.borrow_and_update();
+        contact.set_members(&server.membership_config);
+        lead(&server, &metrics.borrow_and_update(), restart)
+    };
+    let (sender, receiver) = watch::channel(first);
+    let task = async move {
+        loop {
+            let begins = {
+                let lead = sender.borrow();
+                lead.role == Role::Leader && !(lead.applied_own_term && lead.is_followed)
+            };
+            let changed = tokio::select! {
+                changed = server.changed() => changed,
+                changed = metrics.changed(), if begins => changed,
+            };
+            let mut now = {
+                let server = server.borrow_and_update();
+                contact.set_members(&server.membership_config);
+                lead(&server, &metrics.borrow_and_update(), restart)
+            };
+            if changed.is_err() {
+                now.role = Role::Stopped;
+            }
+            sender.send_if_modified(|last| {
+                let modified = *last != now;
+                *last = now;
+                modified
+            });
+            if changed.is_err() {
+                return;
+            }
+        }
+    };
+    (receiver, task)
+}
+
+/// `metrics` may be slightly older than `server`. They then change again, and this is called again.
+fn lead(server: &ServerMetrics, metrics: &Metrics, restart: RestartPoint) -> Lead {
+    let membership = server.membership_config.membership();
+    let role = role(server.state);
+    let leads = role == Role::Leader;
+    let voters = membership.voter_ids();
+    Lead {
+        role,
+        term: server.vote.leader_id.term,
+        leader: leader(server.current_leader, membership),
+        applied_own_term: leads && restart.has_applied_own_term(server.vote, metrics.last_applied),
+        is_followed: leads && metrics.millis_since_quorum_ack.is_some(),
+        voters: voters
+            .filter_map(|id| membership.get_node(&id).copied())
+            .collect(),
+    }
+}
+
+fn leader(leader: Option<u64>, membership: &Membership) -> Option<(ReplicaId, NodeId)> {
+    let leader = leader?;
+    Some((ReplicaId(leader), *membership.get_node(&leader)?))
+}
+
+fn role(state: ServerState) -> Role {
+    match state {
+        ServerState::Leader => Role::Leader,
+        ServerState::Follower => Role::Follower,
+        ServerState::Candidate => Role::Candidate,
+        ServerState::Learner => Role::Learner,
+        ServerState::Shutdown => Role::Stopped,
+    }
+}
+
+fn failed(fatal: &Fatal<u64>, fault: &Fault) -> Option<Failed> {
+    match (fatal, fault.first()) {
+        (_, Some(error @ Error::Corrupt { .. })) => Some(Failed::Corrupt(error.to_string())),
+        (_, Some(error)) => Some(Failed::Store(error.to_string())),
+        (Fatal::Stopped, None) => None,
+        (fatal, None) => Some(Failed::Died(fatal.to_string())),
+    }
+}

@@ -1,0 +1,159 @@
+//! A cache of the newest log entries, so that replication and apply do not read the store.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::super::types::codec::entry_bytes;
+use super::super::types::{BatchBytes, Entry, Payload};
+
+/// Consecutive entries; the last one is the last of the log.
+pub(super) struct Cache {
+    entries: VecDeque<Entry>,
+    bytes: usize,
+    bytes_max: usize,
+    /// Sum over all caches of the node.
+    fill: ::metrics::Gauge,
+}
+
+impl Cache {
+    /// Keeps at most `bytes_max`. An entry that is larger is not cached.
+    pub(super) fn new(bytes_max: usize) -> Self {
+        Self {
+            entries: VecDeque::new(),
+            bytes: 0,
+            bytes_max,
+            fill: roost_base::metrics::LOG_CACHE_BYTES.handle(),
+        }
+    }
+
+    /// Adds the next entry of the log.
+    pub(super) fn push(&mut self, mut entry: Entry) {
+        if let Payload::Normal(BatchBytes(bytes)) = &mut entry.payload {
+            // Copied, because it is a slice of the received frame. The slice would keep the whole frame in memory, which may be
+            // many times as large.
+            *bytes = Bytes::copy_from_slice(bytes);
+        }
+        let bytes = entry_bytes(&entry);
+        self.bytes += bytes;
+        self.fill.increment(bytes as f64);
+        self.entries.push_back(entry);
+        while self.bytes > self.bytes_max {
+            self.pop_front();
+        }
+    }
+
+    /// Reads a range: fewer entries if they exceed `bytes_max`, but at least one. `None` if the first entry is not cached.
+    pub(super) fn read(&self, range: Range<u64>, bytes_max: usize) -> Option<Vec<Entry>> {
+        let first = self.first()?;
+        let skip = usize::try_from(range.start.checked_sub(first)?).ok()?;
+        let count = usize::try_from(range.end - range.start).ok()?;
+        // The cache and the log end with the same entry, so a range within the log ends within the cache.
+        if skip + count > self.entries.len() {
+            return None;
+        }
+        let mut bytes = 0;
+        let entries = self.entries.iter().skip(skip).take(count);
+        let fitting = entries.enumerate().take_while(|(nth, entry)| {
+            bytes += entry_bytes(entry);
+            *nth == 0 || bytes <= bytes_max
+        });
+        Some(fitting.map(|(_, entry)| entry.clone()).collect())
+    }
+
+    /// Removes the entries up to this index.
+    pub(super) fn purge(&mut self, upto: u64) {
+        while self.first().is_some_and(|first| first <= upto) {
+            self.pop_front();
+        }
+    }
+
+    /// Removes the entries from this index on.
+    pub(super) fn truncate(&mut self, from: u64) {
+        while self
+            .entries
+            .back()
+            .is_some_and(|entry| entry.log_id.index >= from)
+        {
+            if let Some(entry) = self.entries.pop_back() {
+                self.took_out(&entry);
+            }
+        }
+    }
+
+    fn first(&self) -> Option<u64> {
+        self.entries.front().map(|entry| entry.log_id.index)
+    }
+
+    fn pop_front(&mut self) {
+        if let Some(entry) = self.entries.pop_front() {
+            self.took_out(&entry);
+        }
+    }
+
+    fn took_out(&mut self, entry: &Entry) {
+        let bytes = entry_bytes(entry);
+        self.bytes -= bytes;
+        self.fill.decrement(bytes as f64);
+    }
+}
+
+impl Drop for Cache {
+    fn drop(&mut self) {
+        self.fill.decrement(self.bytes as f64);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::LogId;
+    use openraft::testing::log_id;
+
+    use super::*;
+
+    const BYTES_MAX: usize = 1 << 20;
+
+    fn entry(index: u64, bytes: usize) -> Entry {
+        let log_id: LogId<u64> = log_id(1, 1, index);
+        Entry {
+            log_id,
+            payload: Payload::Normal(BatchBytes(vec![0; bytes].into())),
+        }
+    }
+
+    fn indexes(entries: Option<Vec<Entry>>) -> Option<Vec<u64>> {
+        entries.map(|entries| entries.iter().map(|entry| entry.log_id.index).collect())
+    }
+
+    #[test]
+    fn it_keeps_the_newest_within_its_bytes() {
+        let mut cache = Cache::new(BYTES_MAX);
+        (5..15).for_each(|index| cache.push(entry(index, BYTES_MAX / 4)));
+        assert!(cache.bytes <= BYTES_MAX);
+        assert_eq!(indexes(cache.read(5..15, usize::MAX)), None);
+        assert_eq!(indexes(cache.read(13..15, usize::MAX)), Some(vec![13, 14]));
+        cache.push(entry(15, BYTES_MAX * 2));
+        assert_eq!(indexes(cache.read(15..16, 0)), None);
+        assert_eq!(cache.bytes, 0);
+        cache.push(entry(16, 100));
+        assert_eq!(indexes(cache.read(16..17, 0)), Some(vec![16]));
+    }
+
+    #[test]
+    fn it_follows_purge_and_truncation() {
+        let mut cache = Cache::new(BYTES_MAX);
+        (0..10).for_each(|index| cache.push(entry(index, 100)));
+        cache.purge(3);
+        cache.truncate(8);
+        assert_eq!(indexes(cache.read(3..8, usize::MAX)), None);
+        assert_eq!(
+            indexes(cache.read(4..8, usize::MAX)),
+            Some(vec![4, 5, 6, 7])
+        );
+        assert_eq!(indexes(cache.read(4..9, usize::MAX)), None);
+        assert_eq!(indexes(cache.read(4..8, 400)), Some(vec![4, 5]));
+        cache.truncate(0);
+        assert_eq!(cache.bytes, 0);
+    }
+}

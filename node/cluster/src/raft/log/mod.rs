@@ -1,0 +1,458 @@
+//! A replica's log and vote.
+//!
+//! Promises: a vote is answered only after a sync that covers it, and an append when [`LogStore::when_synced`] says so. The log
+//! holds consecutive entries after the purge marker; a gap or a wrong checksum is an error, and is never skipped. When the log is
+//! opened, it is synced before the replica answers any request. Opening reads only the entries that the state does not have, so
+//! that a start does not take longer because of entries kept for slow followers. Reads never begin before the purge marker, where
+//! the store would have to step over deleted entries.
+//!
+//! [`cache`]: the newest entries. [`recovery`]: reads the log at a start. [`purge`]: the rule for how much of the log is kept.
+
+mod cache;
+mod purge;
+mod recovery;
+
+use std::ops::{Bound, RangeBounds};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
+use roost_base::failpoints;
+use roost_base::failpoints::Break;
+use roost_base::types::ReplicaId;
+use roost_state::storage::keys::{Key, log_entries};
+use roost_state::storage::{Batch, Column, Error, Store, value};
+use tokio::sync::oneshot;
+
+use self::cache::Cache;
+pub(super) use self::purge::Collector;
+use self::purge::Extent;
+pub use self::purge::Keep;
+use self::recovery::recover;
+use super::error::Fault;
+use super::types::codec::{self, entry_bytes};
+use super::types::{AppendRequest, Entry, LogId, Vote};
+use crate::syncer::Syncer;
+
+/// Upper limit for the usual sync time in election time-outs. A slower disk counts as hanging.
+const SYNC_USUAL_MAX: Duration = Duration::from_millis(600);
+
+/// Maximum size of the entries in one append, in bytes; one entry always fits.
+const APPEND_BYTES_MAX: usize = 1 << 20;
+
+/// Handle to a replica's log; clones share it.
+#[derive(Clone)]
+pub(super) struct LogStore(Arc<LogParts>);
+
+struct LogParts {
+    replica: ReplicaId,
+    store: Arc<dyn Store>,
+    syncer: Arc<Syncer>,
+    fault: Fault,
+    /// Locked while the store is written or scanned, so that a reader never sees half of a change.
+    log: RwLock<Log>,
+    /// The last entry of the snapshot that is being installed, if any. The batch that installs it also clears the log.
+    installing: Mutex<Option<LogId>>,
+}
+
+/// What is known of the log without reading the store.
+struct Log {
+    purged: Option<LogId>,
+    /// Index of the first entry in the log, if there is one.
+    first: Option<u64>,
+    /// The last entry in the log; if the log is empty, the last purged entry.
+    last: Option<LogId>,
+    cache: Cache,
+    vote: Vote,
+    /// Bytes of all entries appended since the log was opened, and of those read at that time. The difference between two
+    /// values is what was appended in between.
+    appended_bytes: u64,
+}
+
+impl LogStore {
+    /// Reads the entries after `applied`, the last entry in the state; refuses a damaged log; and makes the whole log durable.
+    pub(super) async fn open(
+        replica: ReplicaId,
+        store: Arc<dyn Store>,
+        syncer: Arc<Syncer>,
+        cache_bytes_max: usize,
+        applied: Option<LogId>,
+    ) -> Result<Self, Error> {
+        let log = recover(
+            replica,
+            store.as_ref(),
+            Cache::new(cache_bytes_max),
+            applied,
+        )?;
+        let opened = Self(Arc::new(LogParts {
+            replica,
+            store,
+            syncer,
+            fault: Fault::default(),
+            log: RwLock::new(log),
+            installing: Mutex::new(None),
+        }));
+        opened.sync().await?;
+        Ok(opened)
+    }
+
+    /// The first error of the group. Its other parts note theirs here, too.
+    pub(super) fn fault(&self) -> &Fault {
+        &self.0.fault
+    }
+
+    pub(super) fn extent(&self) -> Extent {
+        let log = self.0.log.read();
+        Extent {
+            last: log.last.map(|id| id.index),
+            purged: log.purged.map(|id| id.index),
+            appended_bytes: log.appended_bytes,
+        }
+    }
+
+    /// The last entry, or the last purged one. It may not be durable yet.
+    pub(super) fn last(&self) -> Option<LogId> {
+        self.0.log.read().last
+    }
+
+    pub(super) fn vote(&self) -> Vote {
+        self.0.log.read().vote
+    }
+
+    /// Whether a vote would be durable in time: no sync has been running for longer than `time`, or than the syncs of an
+    /// election usually take on this disk.
+    pub(super) fn syncs_within(&self, time: Duration) -> bool {
+        let since = self.0.syncer.outstanding_since();
+        since.is_none_or(|since| since.elapsed() <= time.max(self.election_syncs()))
+    }
+
+    /// How long the syncs of an election usually take on this disk. A new leader sends its first heartbeat after two syncs: of
+    /// its vote and of its first entry. Each may wait for another sync that is running.
+    pub(super) fn election_syncs(&self) -> Duration {
+        self.0.syncer.stats().usual.min(SYNC_USUAL_MAX) * 4
+    }
+
+    /// Call this before a snapshot up to `upto` is given to openraft. This silences openraft's purge: it purges the log up to
+    /// there without waiting for the install. After a crash in between, the log would no longer reach back to the old state. So
+    /// that purge is skipped, and [`LogStore::clear_for_snapshot`] does it.
+    pub(super) fn begin_install(&self, upto: Option<LogId>) {
+        *self.0.installing.lock() = upto;
+    }
+
+    /// The install has ended, with success or not.
+    pub(super) fn end_install(&self) {
+        *self.0.installing.lock() = None;
+    }
+
+    /// Writes `batch`, which switches to a snapshot up to `upto`, and clears the log up to there in the same write.
+    pub(super) fn clear_for_snapshot(&self, mut batch: Batch, upto: LogId) -> Result<(), Error> {
+        let mut log = self.0.log.write();
+        self.0.purge_into(&log, &mut batch, upto);
+        self.0.store.write(batch)?;
+        log.purge(upto);
+        Ok(())
+    }
+
+    /// Calls `durable` when everything written so far is durable.
+    pub(super) fn when_synced(&self, durable: impl FnOnce() + Send + 'static) {
+        self.0.syncer.request(Box::new(durable));
+    }
+
+    /// Returns when everything written so far is durable.
+    pub(super) async fn sync(&self) -> Result<(), Error> {
+        let (done, synced) = oneshot::channel();
+        self.when_synced(move || {
+            // Ignored: the caller has stopped waiting.
+            let _ = done.send(());
+        });
+        // A failed sync ends the process, so it is never answered.
+        synced.await.map_err(|_| Error::Io {
+            action: "syncing",
+            message: "the syncer has ended".to_owned(),
+        })
+    }
+
+    pub(super) fn has(&self, id: LogId) -> Result<bool, Error> {
+        self.0.noted(self.0.has(&self.0.log.read(), id))
+    }
+
+    /// Adds the entries that were left out between `prev_log_id` and the last entry, up to the maximum size of an append.
+    /// Returns false if the log may now hold different entries: openraft continues the appends of a deposed leader, and would
+    /// read entries that the new leader has written.
+    pub(super) fn complete(&self, request: &mut AppendRequest) -> Result<bool, Error> {
+        let log = self.0.log.read();
+        // The vote is saved before the log is truncated for a new leader.
+        if log.vote.leader_id != request.vote.leader_id {
+            return Ok(false);
+        }
+        let last = match request.entries.last() {
+            Some(last) if !is_complete(request) => last.log_id,
+            _ => return Ok(true),
+        };
+        // Logs that have the same entry at an index also agree on all entries before it.
+        if !self.0.noted(self.0.has(&log, last))? {
+            return Ok(false);
+        }
+        let start = request.prev_log_id.map_or(0, |prev| prev.index + 1);
+        let entries = self.0.read(&log, start..=last.index, APPEND_BYTES_MAX);
+        request.entries = self.0.noted(entries)?;
+        Ok(is_complete(request))
+    }
+
+    pub(super) fn read(
+        &self,
+        range: impl RangeBounds<u64>,
+        bytes_max: usize,
+    ) -> Result<Vec<Entry>, Error> {
+        self.0.read(&self.0.log.read(), range, bytes_max)
+    }
+
+    /// Reads the entries to send to another replica: as many as fit if they are cached, otherwise only the last one.
+    ///
+    /// This corrects openraft 0.9, which finds the index up to which two logs agree by sending entries from different places.
+    /// The other replica has most of them. If it has the last entry, it has them all. If not, [`LogStore::complete`] reads the
+    /// others.
+    pub(super) fn read_for_append(&self, start: u64, end: u64) -> Result<Vec<Entry>, Error> {
+        // See `LogParts::noted`.
+        if let Some(error) = self.0.fault.first() {
+            return Err(error);
+        }
+        let cached = self.0.log.read().cache.read(start..end, APPEND_BYTES_MAX);
+        match cached {
+            Some(entries) => Ok(entries),
+            None => self.read(end.saturating_sub(1)..end, APPEND_BYTES_MAX),
+        }
+    }
+
+    /// The last purged entry.
+    pub(super) fn purged(&self) -> Option<LogId> {
+        self.0.log.read().purged
+    }
+
+    /// Writes and syncs the vote.
+    pub(super) async fn write_vote(&self, vote: Vote) -> Result<(), Error> {
+        self.0.log.write().vote = vote;
+        if failpoints::on(Break::VoteNotSaved) {
+            return Ok(());
+        }
+        let mut batch = Batch::default();
+        put(&mut batch, &Key::Vote(self.0.replica), &vote);
+        self.0.store.write(batch)?;
+        self.sync().await
+    }
+
+    /// Writes entries without sync.
+    pub(super) fn write_entries(
+        &self,
+        entries: impl IntoIterator<Item = Entry>,
+    ) -> Result<(), Error> {
+        let mut log = self.0.log.write();
+        let mut batch = Batch::default();
+        let mut next = log.last.map(|id| id.index + 1);
+        let mut written = Vec::new();
+        for entry in entries {
+            let index = entry.log_id.index;
+            if log.purged.is_some_and(|purged| index <= purged.index) {
+                // The state already has this entry. Only openraft's test suite does this, never openraft itself.
+                continue;
+            }
+            if next.is_some_and(|next| next != index) {
+                return Err(gap(index));
+            }
+            next = Some(index + 1);
+            put(&mut batch, &Key::LogEntry(self.0.replica, index), &entry);
+            written.push(entry);
+        }
+        self.0.store.write(batch)?;
+        written.into_iter().for_each(|entry| log.append(entry));
+        Ok(())
+    }
+
+    /// Removes the entries from this index on.
+    pub(super) fn truncate_from(&self, from: u64) -> Result<(), Error> {
+        let mut log = self.0.log.write();
+        let last = match (log.first, from.checked_sub(1)) {
+            (Some(first), Some(previous)) if first <= previous => {
+                let kept = self.0.scan(previous, from, usize::MAX)?;
+                kept.last().map(|entry| entry.log_id)
+            }
+            _ => log.purged,
+        };
+        let mut batch = Batch::default();
+        batch.delete_range(Column::Log, log_entries(self.0.replica, from..u64::MAX));
+        self.0.store.write(batch)?;
+        log.truncate(from, last);
+        Ok(())
+    }
+
+    /// Removes the entries up to this one. While a snapshot up to there is being installed, it does nothing; see
+    /// [`LogStore::begin_install`].
+    pub(super) fn purge_upto(&self, upto: LogId) -> Result<(), Error> {
+        if *self.0.installing.lock() == Some(upto) {
+            return Ok(());
+        }
+        let mut log = self.0.log.write();
+        if log.purged.is_some_and(|purged| purged.index >= upto.index) {
+            return Ok(());
+        }
+        let mut batch = Batch::default();
+        self.0.purge_into(&log, &mut batch, upto);
+        self.0.store.write(batch)?;
+        log.purge(upto);
+        Ok(())
+    }
+}
+
+impl LogParts {
+    fn has(&self, log: &Log, id: LogId) -> Result<bool, Error> {
+        let entries = self.read(log, id.index..=id.index, APPEND_BYTES_MAX)?;
+        Ok(entries.first().is_some_and(|entry| entry.log_id == id))
+    }
+
+    /// Records an error for a caller that cannot report it to openraft. [`LogStore::read_for_append`] returns it the next time.
+    fn noted<T>(&self, read: Result<T, Error>) -> Result<T, Error> {
+        read.inspect_err(|error| self.fault.note(error))
+    }
+
+    fn read(
+        &self,
+        log: &Log,
+        range: impl RangeBounds<u64>,
+        bytes_max: usize,
+    ) -> Result<Vec<Entry>, Error> {
+        let start = match range.start_bound() {
+            Bound::Included(&start) => start,
+            Bound::Excluded(&start) => start.saturating_add(1),
+            Bound::Unbounded => 0,
+        };
+        let end = match range.end_bound() {
+            Bound::Included(&end) => end.saturating_add(1),
+            Bound::Excluded(&end) => end,
+            Bound::Unbounded => u64::MAX,
+        };
+        // openraft may ask for a range beyond either end of the log. Within the log no entry may be missing.
+        let (Some(first), Some(last)) = (log.first, log.last) else {
+            return Ok(Vec::new());
+        };
+        let (start, end) = (start.max(first), end.min(last.index + 1));
+        if start >= end {
+            return Ok(Vec::new());
+        }
+        match log.cache.read(start..end, bytes_max) {
+            Some(entries) => Ok(entries),
+            None => self.scan(start, end, bytes_max),
+        }
+    }
+
+    /// Reads a range that is in the log, but fewer entries if they exceed `bytes_max`. Every entry is checked.
+    fn scan(&self, start: u64, end: u64, bytes_max: usize) -> Result<Vec<Entry>, Error> {
+        let mut entries: Vec<Entry> = Vec::new();
+        let mut bytes = 0;
+        for row in self
+            .store
+            .scan(Column::Log, log_entries(self.replica, start..end))
+        {
+            let (key, value) = row?;
+            let entry = open_entry(&key, value, start + entries.len() as u64)?;
+            bytes += entry_bytes(&entry);
+            if bytes > bytes_max && !entries.is_empty() {
+                return Ok(entries);
+            }
+            entries.push(entry);
+        }
+        if entries.len() as u64 == end - start {
+            Ok(entries)
+        } else {
+            Err(gap(start + entries.len() as u64))
+        }
+    }
+
+    fn purge_into(&self, log: &Log, batch: &mut Batch, upto: LogId) {
+        put(batch, &Key::Purged(self.replica), &upto);
+        let behind_marker = log.purged.map_or(0, |purged| purged.index + 1);
+        let first = log.first.unwrap_or(behind_marker);
+        let end = upto.index.saturating_add(1).max(first);
+        batch.delete_range(Column::Log, log_entries(self.replica, first..end));
+    }
+}
+
+impl Log {
+    fn purge(&mut self, upto: LogId) {
+        self.purged = Some(upto);
+        if self.last.is_none_or(|last| last.index <= upto.index) {
+            self.last = Some(upto);
+            self.first = None;
+        } else {
+            self.first = self.first.map(|first| first.max(upto.index + 1));
+        }
+        self.cache.purge(upto.index);
+    }
+
+    fn truncate(&mut self, from: u64, last: Option<LogId>) {
+        self.last = last;
+        if self.first.is_some_and(|first| first >= from) {
+            self.first = None;
+        }
+        self.cache.truncate(from);
+    }
+
+    fn append(&mut self, entry: Entry) {
+        self.first.get_or_insert(entry.log_id.index);
+        self.last = Some(entry.log_id);
+        self.appended_bytes += entry_bytes(&entry) as u64;
+        self.cache.push(entry);
+    }
+}
+
+/// The log of a new replica whose state ends with `last`: its vote, and the first entry after that.
+pub(super) fn behind(replica: ReplicaId, last: LogId, vote: Vote, first: &Entry) -> Batch {
+    let mut batch = Batch::default();
+    put(&mut batch, &Key::Purged(replica), &last);
+    put(&mut batch, &Key::Vote(replica), &vote);
+    put(
+        &mut batch,
+        &Key::LogEntry(replica, first.log_id.index),
+        first,
+    );
+    batch
+}
+
+fn put(batch: &mut Batch, key: &Key<'_>, value: &impl codec::Code) {
+    let key = key.encode();
+    let value = value::seal(&key, &codec::encode(value));
+    batch.put(Column::Log, key, value);
+}
+
+/// Whether no entry is left out; see [`LogStore::complete`].
+pub(super) fn is_complete(request: &AppendRequest) -> bool {
+    let first = request.entries.first().map(|entry| entry.log_id.index);
+    let next = request.prev_log_id.map_or(0, |prev| prev.index + 1);
+    first.is_none_or(|first| first == next)
+}
+
+fn open_entry(key: &Bytes, value: Bytes, index: u64) -> Result<Entry, Error> {
+    const WHAT: &str = "log entry";
+    let entry: Entry = codec::decode(WHAT, value::open(WHAT, key, value)?)?;
+    if entry.log_id.index == index {
+        Ok(entry)
+    } else {
+        Err(gap(index))
+    }
+}
+
+fn gap(index: u64) -> Error {
+    corrupt(&format!(
+        "the entry at index {index} is missing or out of order"
+    ))
+}
+
+fn corrupt(detail: &str) -> Error {
+    Error::Corrupt {
+        what: "log",
+        detail: detail.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,51 @@
+//! Reads a log when its replica is opened: only the entries that the state does not have.
+
+use roost_base::types::ReplicaId;
+use roost_state::storage::keys::{Key, log_entries};
+use roost_state::storage::{Column, Error, Store};
+
+use super::super::types::codec::read_sealed;
+use super::super::types::{LogId, Vote};
+use super::cache::Cache;
+use super::{Log, corrupt, gap, open_entry};
+
+/// Refuses a log that is damaged or has gaps, or that does not contain `applied`, the last entry in the state.
+pub(super) fn recover(
+    replica: ReplicaId,
+    store: &dyn Store,
+    cache: Cache,
+    applied: Option<LogId>,
+) -> Result<Log, Error> {
+    let purged: Option<LogId> = read_sealed(store, &Key::Purged(replica))?;
+    let vote: Option<Vote> = read_sealed(store, &Key::Vote(replica))?;
+    let mut log = Log {
+        purged,
+        first: None,
+        last: purged,
+        cache,
+        vote: vote.unwrap_or_default(),
+        appended_bytes: 0,
+    };
+    let behind_marker = purged.map_or(0, |id| id.index + 1);
+    // The last applied entry is read too: it shows that the log and the state belong together.
+    let in_log = applied.filter(|applied| applied.index >= behind_marker);
+    let start = in_log.map_or(behind_marker, |applied| applied.index);
+    let rows = store.scan(Column::Log, log_entries(replica, start..u64::MAX));
+    for (index, row) in (start..).zip(rows) {
+        let (key, value) = row?;
+        let entry = open_entry(&key, value, index)?;
+        if Some(entry.log_id) <= log.last {
+            return Err(corrupt("its entries are not in order"));
+        }
+        if in_log.is_some_and(|applied| applied.index == index && applied != entry.log_id) {
+            return Err(corrupt("it does not contain the last entry of the state"));
+        }
+        log.append(entry);
+    }
+    match in_log {
+        Some(_) if log.first.is_none() => return Err(gap(start)),
+        Some(_) => log.first = Some(behind_marker),
+        None => {}
+    }
+    Ok(log)
+}

@@ -1,0 +1,270 @@
+//! The log over the store in memory: recovery, damage, gaps, and the log after a crash.
+
+#![allow(clippy::unwrap_used)]
+
+use openraft::RaftLogReader as _;
+use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _};
+use openraft::testing::log_id;
+use roost_state::storage::memory::MemoryStore;
+
+use super::super::types::{BatchBytes, Payload};
+use super::*;
+
+const REPLICA: ReplicaId = ReplicaId(9);
+
+fn entry(index: u64) -> Entry {
+    Entry {
+        log_id: log_id(1, 1, index),
+        payload: Payload::Normal(BatchBytes(vec![0; 100].into())),
+    }
+}
+
+async fn open(disk: &MemoryStore) -> Result<LogStore, Error> {
+    open_behind(disk, None).await
+}
+
+/// Opens the log of a state whose last entry is `applied`.
+async fn open_behind(disk: &MemoryStore, applied: Option<LogId>) -> Result<LogStore, Error> {
+    let store: Arc<dyn Store> = Arc::new(disk.clone());
+    let syncer = Arc::new(Syncer::inline(store.clone(), |error| panic!("{error}")));
+    LogStore::open(REPLICA, store, syncer, 1 << 20, applied).await
+}
+
+/// A log with entries 0 to 9.
+async fn ten() -> (MemoryStore, LogStore) {
+    let disk = MemoryStore::new();
+    let mut log = open(&disk).await.unwrap();
+    log.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
+    log.blocking_append((0..10).map(entry)).await.unwrap();
+    (disk, log)
+}
+
+fn indexes(entries: &[Entry]) -> Vec<u64> {
+    entries.iter().map(|entry| entry.log_id.index).collect()
+}
+
+fn key(index: u64) -> Bytes {
+    Key::LogEntry(REPLICA, index).encode()
+}
+
+fn is_corrupt<T>(result: &Result<T, Error>) -> bool {
+    matches!(result, Err(Error::Corrupt { .. }))
+}
+
+#[tokio::test]
+async fn appended_entries_and_votes_survive_a_crash() {
+    let (disk, mut log) = ten().await;
+    let vote = Vote::new_committed(3, 9);
+    log.save_vote(&vote).await.unwrap();
+    let extent = log.extent();
+    let mut log = open(&disk.crash(0)).await.unwrap();
+    assert_eq!(log.extent(), extent);
+    assert_eq!(log.read_vote().await.unwrap(), Some(vote));
+    let entries = log.try_get_log_entries(..).await.unwrap();
+    assert_eq!(entries, (0..10).map(entry).collect::<Vec<_>>());
+}
+
+/// Recovered entries are synced before the replica can answer a request with them.
+#[tokio::test]
+async fn recovered_entries_are_synced_at_open() {
+    let disk = MemoryStore::new();
+    let log = open(&disk).await.unwrap();
+    log.write_entries([entry(0)]).unwrap();
+    let disk = disk.crash(1);
+    assert_eq!(disk.unsynced(), 1);
+    open(&disk).await.unwrap();
+    assert_eq!(disk.unsynced(), 0);
+}
+
+#[tokio::test]
+async fn purge_and_truncation_are_found_again() {
+    let (disk, mut log) = ten().await;
+    log.purge(log_id(1, 1, 3)).await.unwrap();
+    log.truncate(log_id(1, 1, 8)).await.unwrap();
+    log.sync().await.unwrap();
+    for mut log in [log, open(&disk.crash(0)).await.unwrap()] {
+        let entries = log.try_get_log_entries(0..100).await.unwrap();
+        assert_eq!(indexes(&entries), [4, 5, 6, 7]);
+        let state = log.get_log_state().await.unwrap();
+        assert_eq!(state.last_purged_log_id, Some(log_id(1, 1, 3)));
+        assert_eq!(state.last_log_id, Some(log_id(1, 1, 7)));
+    }
+}
+
+/// An append of the entries from `start` to `end`, as openraft builds it.
+async fn append(log: &mut LogStore, start: u64, end: u64) -> AppendRequest {
+    AppendRequest {
+        vote: Vote::new_committed(1, 1),
+        prev_log_id: start.checked_sub(1).map(|prev| log_id(1, 1, prev)),
+        entries: log.limited_get_log_entries(start, end).await.unwrap(),
+        leader_commit: None,
+    }
+}
+
+/// Goal: an append is limited in bytes and never empty, whether its entries are cached or are read later because the other
+/// replica lacks them. Method: entries of which two fill an append, and one that is larger.
+#[tokio::test]
+async fn an_append_is_bounded_in_bytes_and_never_empty() {
+    let disk = MemoryStore::new();
+    let mut log = open(&disk).await.unwrap();
+    let large = |index| Entry {
+        log_id: log_id(1, 1, index),
+        payload: Payload::Normal(BatchBytes(vec![0; APPEND_BYTES_MAX * 2 / 5].into())),
+    };
+    log.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
+    log.blocking_append((0..6).map(large)).await.unwrap();
+    for (start, given) in [(0, vec![5]), (4, vec![4, 5])] {
+        let mut append = append(&mut log, start, 6).await;
+        assert_eq!(indexes(&append.entries), given);
+        log.complete(&mut append).unwrap();
+        assert_eq!(indexes(&append.entries), [start, start + 1]);
+    }
+    let huge = Entry {
+        log_id: log_id(1, 1, 6),
+        payload: Payload::Normal(BatchBytes(vec![0; APPEND_BYTES_MAX * 2].into())),
+    };
+    log.blocking_append([huge]).await.unwrap();
+    let mut append = append(&mut log, 6, 7).await;
+    log.complete(&mut append).unwrap();
+    assert_eq!(indexes(&append.entries), [6]);
+}
+
+/// Goal: an append is not completed with entries that another leader has written since, nor if some have been purged.
+#[tokio::test]
+async fn an_append_is_not_completed_from_another_log() {
+    let (_, mut log) = ten().await;
+    let all = append(&mut log, 3, 8).await;
+    let last_alone = AppendRequest {
+        entries: all.entries[4..].to_vec(),
+        ..all.clone()
+    };
+    let mut request = last_alone.clone();
+    assert!(log.complete(&mut request).unwrap());
+    assert_eq!(request.entries, all.entries);
+    assert!(log.complete(&mut all.clone()).unwrap());
+    log.save_vote(&Vote::new(2, 2)).await.unwrap();
+    assert!(!log.complete(&mut all.clone()).unwrap());
+    log.save_vote(&Vote::new(1, 1)).await.unwrap();
+
+    log.purge(log_id(1, 1, 4)).await.unwrap();
+    assert!(!log.complete(&mut last_alone.clone()).unwrap());
+
+    let (_, mut log) = ten().await;
+    log.truncate(log_id(1, 1, 6)).await.unwrap();
+    let others = (6..10).map(|index| Entry {
+        log_id: log_id(2, 2, index),
+        ..entry(index)
+    });
+    log.blocking_append(others).await.unwrap();
+    assert!(!log.complete(&mut last_alone.clone()).unwrap());
+}
+
+/// Goal: damage that is found while an append is completed ends the group, though this code cannot report it to openraft.
+#[tokio::test]
+async fn damage_in_an_append_is_said_with_the_next_one() {
+    let (disk, _) = ten().await;
+    disk.flip_bit(Column::Log, &key(5));
+    let mut log = open_behind(&disk, Some(log_id(1, 1, 9))).await.unwrap();
+    let mut append = append(&mut log, 3, 8).await;
+    assert!(is_corrupt(&log.complete(&mut append)));
+    assert!(log.limited_get_log_entries(3, 8).await.is_err());
+}
+
+#[tokio::test]
+async fn a_damaged_entry_is_refused_at_open_and_when_read() {
+    let (disk, log) = ten().await;
+    disk.flip_bit(Column::Log, &key(5));
+    assert!(is_corrupt(&log.0.scan(0, 10, usize::MAX)));
+    assert!(is_corrupt(&open(&disk.crash(0)).await));
+}
+
+#[tokio::test]
+async fn a_gap_is_refused_at_open_and_when_read() {
+    let (disk, log) = ten().await;
+    let mut batch = Batch::default();
+    batch.delete(Column::Log, key(5));
+    disk.write(batch).unwrap();
+    assert!(is_corrupt(&log.0.scan(0, 10, usize::MAX)));
+    assert!(is_corrupt(&log.0.scan(4, 6, usize::MAX)));
+    assert!(is_corrupt(&open(&disk).await));
+}
+
+/// Goal: opening a log reads only the entries that the state does not have. It detects damage there, and a log that does not
+/// belong to the state. Method: the state ends with entry 6, and entries before and after it are damaged or removed.
+#[tokio::test]
+async fn only_what_is_not_applied_is_read_at_open() {
+    let applied = Some(log_id(1, 1, 6));
+    let remove = |disk: &MemoryStore, index| {
+        let mut batch = Batch::default();
+        batch.delete(Column::Log, key(index));
+        disk.write(batch).unwrap();
+    };
+    let (disk, log) = ten().await;
+    disk.flip_bit(Column::Log, &key(5));
+    let opened = open_behind(&disk, applied).await.unwrap();
+    let purged_and_last = |log: &LogStore| (log.extent().purged, log.extent().last);
+    assert_eq!(purged_and_last(&opened), purged_and_last(&log));
+    assert!(is_corrupt(&opened.read(0..10, usize::MAX)));
+    assert_eq!(
+        indexes(&opened.read(6..10, usize::MAX).unwrap()),
+        [6, 7, 8, 9]
+    );
+    assert_eq!(
+        indexes(&opened.read(0..5, usize::MAX).unwrap()),
+        [0, 1, 2, 3, 4]
+    );
+
+    disk.flip_bit(Column::Log, &key(8));
+    assert!(is_corrupt(&open_behind(&disk, applied).await));
+    let (disk, _) = ten().await;
+    assert!(is_corrupt(&open_behind(&disk, Some(log_id(2, 1, 6))).await));
+    remove(&disk, 6);
+    assert!(is_corrupt(&open_behind(&disk, applied).await));
+    let (disk, _) = ten().await;
+    assert!(is_corrupt(
+        &open_behind(&disk, Some(log_id(1, 1, 10))).await
+    ));
+}
+
+/// Missing entries at the start of the log are a gap too, unless the purge marker covers them.
+#[tokio::test]
+async fn a_missing_beginning_is_refused() {
+    let (disk, _) = ten().await;
+    let mut batch = Batch::default();
+    batch.delete(Column::Log, key(0));
+    disk.write(batch).unwrap();
+    assert!(is_corrupt(&open(&disk).await));
+}
+
+#[tokio::test]
+async fn an_append_that_would_leave_a_gap_is_refused() {
+    let (_, log) = ten().await;
+    assert!(is_corrupt(&log.write_entries([entry(11)])));
+    assert!(is_corrupt(&log.write_entries([entry(9)])));
+    log.write_entries([entry(10)]).unwrap();
+}
+
+#[tokio::test]
+async fn a_damaged_vote_is_refused() {
+    let (disk, mut log) = ten().await;
+    log.save_vote(&Vote::new(1, 2)).await.unwrap();
+    disk.flip_bit(Column::Log, &Key::Vote(REPLICA).encode());
+    assert!(is_corrupt(&open(&disk).await));
+}
+
+/// openraft purges the log for a snapshot without waiting for the install. The install's own batch does the purge instead.
+/// After a crash in between, the log would otherwise not reach back to the old state.
+#[tokio::test]
+async fn the_purge_behind_a_snapshot_comes_with_its_install() {
+    let (_, mut log) = ten().await;
+    let upto = log_id(2, 1, 20);
+    log.begin_install(Some(upto));
+    log.purge(upto).await.unwrap();
+    assert_eq!(log.get_log_state().await.unwrap().last_purged_log_id, None);
+    log.clear_for_snapshot(Batch::default(), upto).unwrap();
+    log.end_install();
+    let state = log.get_log_state().await.unwrap();
+    assert_eq!(state.last_purged_log_id, Some(upto));
+    assert_eq!(state.last_log_id, Some(upto));
+    assert!(log.try_get_log_entries(..).await.unwrap().is_empty());
+}

@@ -1,0 +1,202 @@
+//! A shard continues after the loss of its majority: a new replica is made of the data of one that is left.
+//!
+//! The new replica has an id of its own and is the only member of a new group, so nothing that the former members still send can
+//! reach it. All entries in the log of the old replica count as committed. Then numbers that others remember continue ahead
+//! ([`Machine::renumber`]). The old replica does not change until the new one is complete. One write then puts it in the old one's place.
+//!
+//! A shard that is restored from a backup begins in the same way, with an [`Import`] in place of the old replica.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use openraft::CommittedLeaderId;
+use roost_base::types::{NodeId, ReplicaId, ShardId};
+use roost_proto::storage::{LocalReplica, ReplicaState};
+use roost_state::shard::{Leap, Machine, Txn};
+use roost_state::storage::keys::{Key, replica_log_range, replica_state_range};
+use roost_state::storage::{Batch, Column, Error, Store};
+
+use super::apply::{Applier, States, View};
+use super::log::{self, LogStore};
+use super::snapshot::{self, Chunk, ChunkWriter};
+use super::types::codec::decode_message;
+use super::types::{Entry, LogId, Membership, Payload, Vote};
+use crate::syncer::Syncer;
+
+/// Bytes of log entries that are read at a time.
+const ENTRIES_BYTES_MAX: usize = 1 << 20;
+
+/// The replica whose data is kept, and where it is. Its group must be closed.
+pub struct Survivor {
+    /// The shard.
+    pub shard: ShardId,
+    /// The replica.
+    pub replica: ReplicaId,
+    /// Its node.
+    pub node: NodeId,
+    /// The node's store.
+    pub store: Arc<dyn Store>,
+    /// The node's syncer for the same store.
+    pub syncer: Arc<Syncer>,
+    /// The state machine that applies batches.
+    pub machine: Arc<dyn Machine>,
+    /// How far the shard's numbers advance.
+    pub leap: Leap,
+}
+
+/// Replaces a replica by its [successor](ReplicaId::successor), which leads the shard alone when it is opened. A majority of the other
+/// members must never return. Needs room on the disk for another copy of the shard, and time to write it.
+///
+/// # Errors
+/// As [`RaftGroup::open`](super::RaftGroup::open). The old replica is then as it was.
+pub async fn recover(survivor: Survivor) -> Result<(), Error> {
+    let (store, syncer) = (survivor.store.clone(), survivor.syncer.clone());
+    // This removes what an unfinished attempt has left.
+    let old = States::open(store.clone(), survivor.shard, survivor.replica)?;
+    let applied = old.progress()?.applied;
+    let log = LogStore::open(survivor.replica, store, syncer, 0, applied).await?;
+    let written = log.clone();
+    let made = tokio::task::spawn_blocking(move || survivor.replace(&old, &log));
+    made.await.map_err(|error| Error::Io {
+        action: "copying a replica",
+        message: error.to_string(),
+    })??;
+    written.sync().await
+}
+
+impl Survivor {
+    fn replace(&self, old: &States, log: &LogStore) -> Result<(), Error> {
+        let successor = self.replica.successor();
+        let states = States::open(self.store.clone(), self.shard, successor)?;
+        let states = Arc::new(states);
+        let last = self.copy(old, log, &states)?;
+        renumber(&states, &*self.machine, self.leap)?;
+        let term = log.vote().leader_id.term.max(last.leader_id.term) + self.leap.distance;
+        let mut batch = lead_alone(&states, self.shard, self.node, last, term);
+        batch.delete_range(Column::Log, replica_log_range(self.replica));
+        batch.delete_range(Column::State, replica_state_range(self.replica));
+        let retired = LocalReplica {
+            replica: self.replica.0,
+            shard: self.shard.0,
+            state: ReplicaState::Retired.into(),
+            ..LocalReplica::default()
+        };
+        batch.put_row(&Key::Replica(self.replica), &retired);
+        self.store.write(batch)
+    }
+
+    /// Copies the state, and applies the rest of the log to the copy. Returns the last entry.
+    fn copy(&self, old: &States, log: &LogStore, to: &Arc<States>) -> Result<LogId, Error> {
+        let frozen = old.freeze()?;
+        let applied = frozen.progress.applied;
+        let mut next = applied.map_or(0, |applied| applied.index + 1);
+        snapshot::copy(frozen, to.home(), to)?;
+        let replica = to.home().replica;
+        let mut applier =
+            Applier::open(replica, to.clone(), self.machine.clone(), Arc::new(|_| ()))?;
+        loop {
+            let entries = log.read(next.., ENTRIES_BYTES_MAX)?;
+            let Some(last) = entries.last() else { break };
+            next = last.log_id.index + 1;
+            applier.take(entries)?;
+        }
+        let last = applier.progress()?.applied;
+        last.ok_or_else(|| Error::Corrupt {
+            what: "replica",
+            detail: "it is empty".to_owned(),
+        })
+    }
+}
+
+/// Writes the chunks of an [`Export`](super::Export) as the state of a new replica, in a store that no node uses.
+pub struct Import {
+    shard: ShardId,
+    states: States,
+    writer: Option<ChunkWriter>,
+    /// The last entry in the state, once it is complete.
+    last: Option<LogId>,
+}
+
+impl Import {
+    /// Begins a replica of which the store has nothing.
+    ///
+    /// # Errors
+    /// Errors of the store.
+    pub fn new(store: Arc<dyn Store>, shard: ShardId, replica: ReplicaId) -> Result<Self, Error> {
+        Ok(Self {
+            shard,
+            states: States::open(store, shard, replica)?,
+            writer: None,
+            last: None,
+        })
+    }
+
+    /// Writes the next chunk, without sync.
+    ///
+    /// # Errors
+    /// A chunk that is damaged or out of order, and errors of the store.
+    pub fn accept(&mut self, chunk: Bytes) -> Result<(), Error> {
+        let chunk: Chunk = decode_message("chunk of a snapshot", chunk)?;
+        let begin = || ChunkWriter::new(self.states.home(), &chunk);
+        let writer = self.writer.get_or_insert_with(begin);
+        let received = writer.accept(&self.states, chunk)?;
+        self.last = received.and_then(|received| received.progress.applied);
+        Ok(())
+    }
+
+    /// Advances the shard's numbers, and makes the replica the only member of its group. Returns
+    /// the state, and the term and index of the last log entry that it includes. Nothing is synced.
+    ///
+    /// # Errors
+    /// The last chunk is missing, and errors of the store.
+    pub fn finish(
+        self,
+        node: NodeId,
+        machine: &dyn Machine,
+        leap: Leap,
+    ) -> Result<(View, (u64, u64)), Error> {
+        let incomplete = || snapshot::refuse("its last chunk is missing");
+        let last = self.last.ok_or_else(incomplete)?;
+        let view = self.states.view();
+        renumber(&self.states, machine, leap)?;
+        let term = last.leader_id.term + leap.distance;
+        let batch = lead_alone(&self.states, self.shard, node, last, term);
+        self.states.write(batch)?;
+        Ok((view, (last.leader_id.term, last.index)))
+    }
+}
+
+/// The log and the row of a replica whose state ends with `last`, and that leads a new group alone. `term` must be far ahead: epochs of
+/// sessions begin with the term, and the lost replicas may have been some terms further.
+fn lead_alone(states: &States, shard: ShardId, node: NodeId, last: LogId, term: u64) -> Batch {
+    let replica = states.home().replica;
+    let members = BTreeMap::from([(replica.0, node)]);
+    let first = Entry {
+        log_id: LogId::new(CommittedLeaderId::new(term, replica.0), last.index + 1),
+        payload: Payload::Membership(Membership::new(vec![BTreeSet::from([replica.0])], members)),
+    };
+    let mut batch = log::behind(replica, last, Vote::new_committed(term, replica.0), &first);
+    let row = LocalReplica {
+        replica: replica.0,
+        shard: shard.0,
+        generation: states.home().generation,
+        state: ReplicaState::Active.into(),
+        ..LocalReplica::default()
+    };
+    batch.put_row(&Key::Replica(replica), &row);
+    batch
+}
+
+fn renumber(states: &States, machine: &dyn Machine, leap: Leap) -> Result<(), Error> {
+    let mut after = None;
+    loop {
+        let view = states.view();
+        let mut txn = Txn::new(view.store().as_ref(), view.home());
+        after = machine.renumber(&mut txn, leap, after.as_deref())?;
+        states.write(Batch(txn.into_ops()))?;
+        if after.is_none() {
+            return Ok(());
+        }
+    }
+}

@@ -1,0 +1,215 @@
+//! When the other replicas last answered this one. This decides whether the replica starts an election, grants a pre-vote, or
+//! may continue to lead. Also stores the index from which other replicas may still need the log.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use roost_base::types::{NodeId, ReplicaId};
+use tokio::time::Instant;
+
+use super::super::types::{Membership, StoredMembership};
+
+/// See the module. Cheap to clone. Has one row for each replica that is or was a member.
+#[derive(Clone, Debug)]
+pub(crate) struct Contact {
+    me: ReplicaId,
+    seen: Arc<Mutex<Seen>>,
+}
+
+#[derive(Debug)]
+struct Seen {
+    /// When the group was opened. A replica that has never answered counts as if it had answered then.
+    opened: Instant,
+    /// When each other replica last answered.
+    answers: BTreeMap<ReplicaId, Instant>,
+    /// When openraft's core on each other replica last answered the core here. Most heartbeats bypass both cores.
+    cores: BTreeMap<ReplicaId, Instant>,
+    /// The last sign of a leader, or of a candidate that has this replica's vote.
+    leader: Instant,
+    members: Arc<StoredMembership>,
+    needed_from: u64,
+}
+
+impl Contact {
+    pub(crate) fn new(me: ReplicaId) -> Self {
+        let opened = Instant::now();
+        let seen = Seen {
+            opened,
+            answers: BTreeMap::new(),
+            cores: BTreeMap::new(),
+            leader: opened,
+            members: Arc::default(),
+            needed_from: 0,
+        };
+        Self {
+            me,
+            seen: Arc::new(Mutex::new(seen)),
+        }
+    }
+
+    /// Call this when another replica has answered.
+    pub(crate) fn note_answer(&self, replica: ReplicaId) {
+        self.seen.lock().answers.insert(replica, Instant::now());
+    }
+
+    /// Call this when openraft's core on another replica has answered the core here.
+    pub(crate) fn note_core(&self, replica: ReplicaId) {
+        self.seen.lock().cores.insert(replica, Instant::now());
+    }
+
+    /// Whether the cores of all connected members have answered within `time`. A member is connected if it has answered
+    /// anything within `lately`.
+    pub(crate) fn cores_answered(&self, lately: Duration, time: Duration) -> bool {
+        let seen = self.seen.lock();
+        let mut members = seen
+            .members
+            .membership()
+            .nodes()
+            .map(|(id, _)| ReplicaId(*id));
+        members.all(|id| !within(&seen.answers, id, lately) || within(&seen.cores, id, time))
+    }
+
+    /// Call this at each sign of a leader, or of a candidate that has this replica's vote.
+    pub(crate) fn note_leader(&self) {
+        self.seen.lock().leader = Instant::now();
+    }
+
+    pub(crate) fn set_members(&self, members: &Arc<StoredMembership>) {
+        self.seen.lock().members = Arc::clone(members);
+    }
+
+    /// Sets the index before which all replicas have the log durably. The leader computes it and reports it to its followers.
+    pub(crate) fn set_needed_from(&self, index: u64) {
+        self.seen.lock().needed_from = index;
+    }
+
+    /// Index of the first log entry that another replica may lack, as far as is known; 0 if nothing is known.
+    pub(crate) fn needed_from(&self) -> u64 {
+        self.seen.lock().needed_from
+    }
+
+    pub(crate) fn answered_within(&self, replica: ReplicaId, time: Duration) -> bool {
+        within(&self.seen.lock().answers, replica, time)
+    }
+
+    /// The other members that have not answered within `time`, and their nodes.
+    pub(crate) fn silent(&self, time: Duration) -> Vec<(ReplicaId, NodeId)> {
+        let seen = self.seen.lock();
+        let members = seen.members.membership().nodes();
+        let members = members.map(|(id, node)| (ReplicaId(*id), *node));
+        members
+            .filter(|(id, _)| *id != self.me && !within(&seen.answers, *id, time))
+            .collect()
+    }
+
+    /// When there was last a sign of a leader.
+    pub(crate) fn leader_at(&self) -> Instant {
+        self.seen.lock().leader
+    }
+
+    /// Time since another replica last answered, or since this one was opened.
+    pub(crate) fn silence_of(&self, replica: ReplicaId) -> Duration {
+        self.seen.lock().silence_of(replica)
+    }
+
+    /// Time since a majority of the voters last answered; this replica always counts. During a change of members both sets need
+    /// a majority.
+    pub(crate) fn quorum_silence(&self) -> Duration {
+        let seen = self.seen.lock();
+        let age = |id: &u64| {
+            if *id == self.me.0 {
+                Duration::ZERO
+            } else {
+                seen.silence_of(ReplicaId(*id))
+            }
+        };
+        let sets = seen.members.membership().get_joint_config();
+        let silences = sets.iter().filter(|set| !set.is_empty()).map(|set| {
+            let mut ages: Vec<Duration> = set.iter().map(age).collect();
+            ages.sort_unstable();
+            ages[ages.len() / 2]
+        });
+        silences.max().unwrap_or_default()
+    }
+}
+
+impl Seen {
+    fn silence_of(&self, replica: ReplicaId) -> Duration {
+        self.answers.get(&replica).unwrap_or(&self.opened).elapsed()
+    }
+}
+
+fn within(answers: &BTreeMap<ReplicaId, Instant>, replica: ReplicaId, time: Duration) -> bool {
+    let at = answers.get(&replica);
+    at.is_some_and(|at| at.elapsed() <= time)
+}
+
+/// Whether the replicas that `has` accepts are a majority of the voters. During a change of members both sets need one.
+pub(crate) fn is_majority(members: &Membership, has: impl Fn(ReplicaId) -> bool) -> bool {
+    members.get_joint_config().iter().all(|set| {
+        let count = set.iter().filter(|id| has(ReplicaId(**id))).count();
+        2 * count > set.len()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn members(sets: &[&[u64]]) -> StoredMembership {
+        let sets: Vec<BTreeSet<u64>> = sets
+            .iter()
+            .map(|set| set.iter().copied().collect())
+            .collect();
+        let all = sets.iter().flatten().copied();
+        let nodes: BTreeMap<u64, NodeId> =
+            all.map(|id| (id, NodeId::from_bytes([0; 16]))).collect();
+        StoredMembership::new(None, Membership::new(sets, nodes))
+    }
+
+    /// The silence of a majority is that of its most silent member.
+    #[tokio::test(start_paused = true)]
+    async fn silence_is_that_of_a_majority() {
+        let contact = Contact::new(ReplicaId(1));
+        assert_eq!(contact.quorum_silence(), Duration::ZERO, "no voters yet");
+        contact.set_members(&Arc::new(members(&[&[1, 2, 3]])));
+        tokio::time::advance(SECOND).await;
+        assert_eq!(contact.quorum_silence(), SECOND, "since it was opened");
+        contact.note_answer(ReplicaId(2));
+        assert_eq!(contact.quorum_silence(), Duration::ZERO);
+        tokio::time::advance(SECOND).await;
+        contact.note_answer(ReplicaId(9));
+        assert_eq!(contact.quorum_silence(), SECOND, "a learner does not count");
+        contact.note_answer(ReplicaId(2));
+        let silent = |contact: &Contact| contact.silent(SECOND).into_iter().map(|(id, _)| id.0);
+        assert!(silent(&contact).eq([3]));
+        contact.note_answer(ReplicaId(3));
+        assert_eq!(silent(&contact).count(), 0);
+        contact.set_members(&Arc::new(members(&[&[1]])));
+        assert_eq!(contact.quorum_silence(), Duration::ZERO, "the only voter");
+    }
+
+    /// While replica 3 is replaced by 4, replica 2 alone completes both majorities. Neither 3 nor 4 does.
+    #[tokio::test(start_paused = true)]
+    async fn during_a_change_both_majorities_count() {
+        let contact = Contact::new(ReplicaId(1));
+        contact.set_members(&Arc::new(members(&[&[1, 2, 3], &[1, 2, 4]])));
+        tokio::time::advance(SECOND).await;
+        contact.note_answer(ReplicaId(4));
+        assert_eq!(contact.quorum_silence(), SECOND);
+        contact.note_answer(ReplicaId(2));
+        assert_eq!(contact.quorum_silence(), Duration::ZERO);
+
+        let members = members(&[&[1, 2, 3], &[1, 2, 4]]);
+        let majority = |has: &[u64]| is_majority(members.membership(), |id| has.contains(&id.0));
+        assert!(majority(&[1, 2]));
+        assert!(!majority(&[1, 4]));
+        assert!(majority(&[1, 3, 4]));
+    }
+}

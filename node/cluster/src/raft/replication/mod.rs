@@ -1,0 +1,12 @@
+//! Entries and signs of life between replicas: [`Local`] is this replica and [`Remote`] another one. [`Appends`] sends entries,
+//! [`Follower`] receives them, and [`Contact`] knows when each replica last answered.
+
+mod append;
+mod follower;
+mod last_contact;
+mod remote;
+
+pub(super) use self::append::{Appends, nothing_behind};
+pub(super) use self::follower::{Follower, Local};
+pub(super) use self::last_contact::{Contact, is_majority};
+pub(super) use self::remote::{CallError, Remote, Remotes};

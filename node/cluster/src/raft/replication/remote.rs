@@ -1,0 +1,160 @@
+//! Raft requests to other replicas, over the links between nodes.
+//!
+//! Heartbeats, votes and pre-votes use the control lane, entries the traffic lane, and snapshots the bulk lane.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use roost_base::types::{NodeId, ReplicaId};
+use roost_proto::peer::{RaftRequest, Request, raft_request, request, response};
+use roost_state::storage;
+
+use super::super::timing::Timing;
+use super::super::types::codec::{Code, decode_message, encode_message};
+use super::super::types::{AppendRequest, AppendResponse, VoteRequest, VoteResponse};
+use super::last_contact::Contact;
+use crate::peer::{self, Lane, Peers};
+
+/// Reaches the other replicas of a group. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Remotes {
+    pub me: ReplicaId,
+    pub peers: Arc<dyn Peers>,
+    pub timing: Timing,
+    pub contact: Contact,
+}
+
+/// Another replica of the group.
+#[derive(Clone)]
+pub(crate) struct Remote {
+    pub replica: ReplicaId,
+    pub node: NodeId,
+    pub timing: Timing,
+    peers: Arc<dyn Peers>,
+    contact: Contact,
+}
+
+/// Why a request to another replica has no answer.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CallError {
+    #[error(transparent)]
+    Peer(#[from] peer::Error),
+    #[error("the other replica answered with a failure: {0}")]
+    Failure(String),
+    #[error(transparent)]
+    Format(#[from] storage::Error),
+    #[error("the answer does not match the request")]
+    Mismatch,
+    #[error("another leader has written to the log meanwhile")]
+    Overtaken,
+    #[error("no majority of the voters answers, so this leader sends no appends")]
+    NoQuorum,
+}
+
+impl Remotes {
+    pub(crate) fn get(&self, replica: ReplicaId, node: NodeId) -> Remote {
+        Remote {
+            replica,
+            node,
+            timing: self.timing,
+            peers: self.peers.clone(),
+            contact: self.contact.clone(),
+        }
+    }
+}
+
+impl Remote {
+    /// Sends a request. Its kind tells what the answer is.
+    pub(crate) async fn call<T: Code>(
+        &self,
+        lane: Lane,
+        deadline: Duration,
+        body: raft_request::Body,
+    ) -> Result<T, CallError> {
+        let request = Request {
+            request: Some(request::Request::Raft(RaftRequest {
+                replica: self.replica.0,
+                body: Some(body),
+                needed_from: self.contact.needed_from(),
+            })),
+        };
+        let response = self.peers.call(self.node, lane, deadline, request).await?;
+        match response.response {
+            Some(response::Response::Raft(response)) => {
+                self.contact.note_answer(self.replica);
+                Ok(decode_message("answer of another replica", response.body)?)
+            }
+            Some(response::Response::Failure(failure)) => {
+                Err(CallError::Failure(format!("{:?}", failure.reason())))
+            }
+            _ => Err(CallError::Mismatch),
+        }
+    }
+
+    pub(crate) async fn append(
+        &self,
+        lane: Lane,
+        request: &AppendRequest,
+        deadline: Duration,
+    ) -> Result<AppendResponse, CallError> {
+        let body = raft_request::Body::Append(encode_message(request));
+        self.call(lane, deadline, body).await
+    }
+
+    /// Sends an append without entries: it only shows that this replica leads, and what is committed.
+    pub(crate) async fn append_nothing(
+        &self,
+        request: &AppendRequest,
+        deadline: Duration,
+    ) -> Result<AppendResponse, CallError> {
+        self.expect_majority(request, deadline).await?;
+        self.append(Lane::Control, request, deadline).await
+    }
+
+    /// Fails if no majority of the voters has answered recently. Followers take every append as a sign of a working leader, so
+    /// a leader that can send but not receive would never be replaced. Such a leader first sends a pre-vote request, to find
+    /// out whether the other replica answers.
+    pub(crate) async fn expect_majority(
+        &self,
+        request: &AppendRequest,
+        deadline: Duration,
+    ) -> Result<(), CallError> {
+        if self.is_alone() {
+            let probe = VoteRequest::new(request.vote, request.prev_log_id);
+            self.pre_vote(&probe, deadline).await?;
+            if self.is_alone() {
+                return Err(CallError::NoQuorum);
+            }
+        }
+        Ok(())
+    }
+
+    fn is_alone(&self) -> bool {
+        self.contact.quorum_silence() > self.timing.quorum_silence_max()
+    }
+
+    /// Notes that openraft's core on the other replica has answered the core here.
+    pub(crate) fn note_core(&self) {
+        self.contact.note_core(self.replica);
+    }
+
+    /// Sends a pre-vote request: would the other replica vote for this one? The request changes nothing there, so it also
+    /// serves to check whether the other replica answers at all.
+    pub(crate) async fn pre_vote(
+        &self,
+        request: &VoteRequest,
+        deadline: Duration,
+    ) -> Result<VoteResponse, CallError> {
+        let body = raft_request::Body::PreVote(encode_message(request));
+        self.call(Lane::Control, deadline, body).await
+    }
+
+    pub(crate) async fn vote(
+        &self,
+        request: &VoteRequest,
+        deadline: Duration,
+    ) -> Result<VoteResponse, CallError> {
+        let body = raft_request::Body::Vote(encode_message(request));
+        self.call(Lane::Control, deadline, body).await
+    }
+}

@@ -1,0 +1,146 @@
+//! The sending side of snapshots, for one other replica.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use roost_base::limits::Pace;
+use roost_base::metrics;
+use roost_proto::peer::raft_request;
+use roost_state::storage;
+use tokio::time::Instant;
+
+use super::super::replication::{CallError, Remote, nothing_behind};
+use super::super::timing::CHUNK_TRIES_MAX;
+use super::super::types::codec::encode_message;
+use super::super::types::{AppendResponse, FrozenState, LogId, Vote};
+use super::throttle::{SNAPSHOTS_MAX, SnapshotLimits};
+use super::transfer::{Chunk, ChunkAnswer, ChunkReader};
+use crate::peer::Lane;
+
+/// Sends snapshots to one replica, one after the other.
+pub(crate) struct SnapshotSender {
+    remote: Remote,
+    limits: Arc<SnapshotLimits>,
+    /// How many snapshots to the other replica have timed out.
+    expired: u32,
+}
+
+/// Why a snapshot was not sent.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SendError {
+    #[error(transparent)]
+    Call(#[from] CallError),
+    #[error("the snapshot was refused: {0}")]
+    Refused(String),
+    #[error("the snapshot was not sent within a sixth of storage.reclaim_ms")]
+    Expired,
+    #[error("this node already sends {SNAPSHOTS_MAX} snapshots")]
+    NoTurn,
+    /// The state here cannot be read: the group must end.
+    #[error(transparent)]
+    Read(storage::Error),
+}
+
+impl SnapshotSender {
+    pub(crate) fn new(remote: Remote, limits: Arc<SnapshotLimits>) -> Self {
+        Self {
+            remote,
+            limits,
+            expired: 0,
+        }
+    }
+
+    /// Sends a snapshot, if the other replica lacks entries. Returns the vote of the other replica.
+    pub(crate) async fn send(
+        &mut self,
+        vote: Vote,
+        frozen: FrozenState,
+        deadline: Duration,
+    ) -> Result<Vote, SendError> {
+        let upto = frozen.progress.applied;
+        if let Some(vote) = self.lacks_nothing(vote, upto, deadline).await? {
+            return Ok(vote);
+        }
+        let limits = Arc::clone(&self.limits);
+        let _turn = limits.turn().ok_or(SendError::NoTurn)?;
+        let own = (self.expired > 0).then(|| limits.pace.hurried(self.expired));
+        let pace = own.as_ref().unwrap_or(&limits.pace);
+        let expires = Instant::now() + self.remote.timing.snapshot_life;
+        let mut chunks = ChunkReader::new(frozen, vote, expires);
+        loop {
+            if chunks.expired() {
+                self.note_expired(chunks.bytes());
+                return Err(SendError::Expired);
+            }
+            // The receiver's answer to the last chunk always ends the transfer.
+            let Some(chunk) = chunks.next().map_err(SendError::Read)? else {
+                let reason = "the receiver waits for more chunks".to_owned();
+                return Err(SendError::Refused(reason));
+            };
+            match self.send_chunk(&chunk, pace, deadline).await? {
+                ChunkAnswer::Next => {}
+                ChunkAnswer::Installed(vote) | ChunkAnswer::HigherVote(vote) => return Ok(vote),
+                ChunkAnswer::Refused(reason) => return Err(SendError::Refused(reason)),
+            }
+        }
+    }
+
+    /// Asks whether the other replica already has everything that is in the snapshot. If so, or if it follows another leader,
+    /// returns the vote that ends the transfer before it begins.
+    ///
+    /// This corrects openraft 0.9, which finds the index up to which two logs agree by sending entries. A leader that restarts
+    /// quickly with a completely purged log has no entries to send. It would send a snapshot to every follower of every shard,
+    /// although no follower lacks anything. An append without entries asks the same question.
+    async fn lacks_nothing(
+        &self,
+        vote: Vote,
+        upto: Option<LogId>,
+        deadline: Duration,
+    ) -> Result<Option<Vote>, CallError> {
+        let probe = nothing_behind(vote, upto, upto);
+        Ok(match self.remote.append_nothing(&probe, deadline).await? {
+            AppendResponse::Success => Some(vote),
+            AppendResponse::HigherVote(higher) => Some(higher),
+            AppendResponse::PartialSuccess(_) | AppendResponse::Conflict => None,
+        })
+    }
+
+    async fn send_chunk(
+        &self,
+        chunk: &Chunk,
+        pace: &Pace,
+        deadline: Duration,
+    ) -> Result<ChunkAnswer, CallError> {
+        let body = encode_message(chunk);
+        pace.wait(body.len()).await;
+        metrics::SENT_SNAPSHOT_BYTES
+            .handle()
+            .increment(body.len() as u64);
+        let mut tries = 0;
+        loop {
+            tries += 1;
+            let body = raft_request::Body::SnapshotChunk(body.clone());
+            match self.remote.call(Lane::Bulk, deadline, body).await {
+                Err(CallError::Peer(_)) if tries < CHUNK_TRIES_MAX => {
+                    tokio::time::sleep(self.remote.timing.backoff()).await;
+                }
+                answer => return answer,
+            }
+        }
+    }
+
+    /// Counts a time-out, so that the next attempt has a higher rate. That may delay messages, but a snapshot that never
+    /// arrives would cost the shard a replica.
+    fn note_expired(&mut self, bytes: u64) {
+        self.expired += 1;
+        metrics::EXPIRED_SNAPSHOTS.handle().increment(1);
+        tracing::warn!(
+            replica = self.remote.replica.0,
+            node = %self.remote.node,
+            sent_bytes = bytes,
+            attempts = self.expired,
+            "a snapshot was not sent within a sixth of storage.reclaim_ms at raft.snapshot_bytes_per_second; it is \
+             sent again from the start, at twice the rate"
+        );
+    }
+}

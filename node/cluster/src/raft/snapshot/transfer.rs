@@ -1,0 +1,327 @@
+//! The chunks of a snapshot: a frozen view of the state is sent in chunks of limited size, and received into a new generation.
+//!
+//! A snapshot is not built in advance: it is the state at the moment when it is needed. The sender verifies the checksum of
+//! every row, so damage is never passed on. The receiver seals each row again under its new key. Each chunk has its own
+//! checksum and number, and the last chunk has the count and checksum of all rows. A missing or damaged chunk, or one of an
+//! unknown format, ends the transfer. The received state must contain the progress that the sender announced, or it is refused.
+
+use bytes::{Bytes, BytesMut};
+use roost_base::failpoints;
+use roost_base::failpoints::Break;
+use roost_state::storage::keys::{Home, home_range};
+use roost_state::storage::{Batch, Column, Error, value};
+use tokio::time::Instant;
+
+use super::super::apply::{States, read_progress};
+use super::super::types::codec::{Code, fields};
+use super::super::types::{
+    FrozenState, Progress, ReceivedState, Snapshot, SnapshotData, SnapshotMeta, Vote, random_id,
+};
+
+/// Size of the rows in a chunk, in bytes. A chunk ends with the row that reaches it.
+pub(crate) const CHUNK_BYTES_MAX: usize = 256 << 10;
+
+const WHAT: &str = "row of a snapshot";
+
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Chunk {
+    /// Random id of the transfer.
+    pub stream: u64,
+    /// Counts from 0 within the transfer.
+    pub number: u32,
+    /// The vote of the leader that sends the snapshot.
+    pub vote: Vote,
+    /// The progress of the state in the snapshot.
+    pub progress: Progress,
+    /// Pairs of a key without its home prefix and a payload without its seal. The payload is `None` for rows that have only a
+    /// key.
+    pub rows: Vec<(Bytes, Option<Bytes>)>,
+    /// Set in the last chunk.
+    pub total: Option<Total>,
+}
+
+/// The count and checksum of all rows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Total {
+    pub rows: u64,
+    pub checksum: u32,
+}
+
+/// The receiver's answer to a chunk.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum ChunkAnswer {
+    /// Send the next chunk.
+    Next,
+    /// The snapshot is installed, or was not needed.
+    Installed(Vote),
+    /// The receiver has seen a newer leader.
+    HigherVote(Vote),
+    /// The receiver refuses the snapshot, and the transfer is over.
+    Refused(String),
+}
+
+/// A snapshot of the current state.
+pub(crate) fn current(states: &States) -> Result<Snapshot, Error> {
+    let frozen = states.freeze()?;
+    Ok(Snapshot {
+        meta: meta(&frozen.progress),
+        snapshot: Box::new(SnapshotData::Frozen(frozen)),
+    })
+}
+
+/// openraft's description of a state.
+pub(crate) fn meta(progress: &Progress) -> SnapshotMeta {
+    let applied = progress.applied.map(|id| id.to_string());
+    SnapshotMeta {
+        last_log_id: progress.applied,
+        last_membership: progress.membership.clone(),
+        snapshot_id: applied.unwrap_or_default(),
+    }
+}
+
+/// Splits a snapshot into chunks.
+pub(crate) struct ChunkReader {
+    frozen: FrozenState,
+    stream: u64,
+    vote: Vote,
+    number: u32,
+    /// The key at which the next chunk begins.
+    from: Bytes,
+    total: Total,
+    bytes: u64,
+    ended: bool,
+    expires: Instant,
+}
+
+impl ChunkReader {
+    /// Begins a new transfer, which must end before `expires`: its view keeps deleted rows on the disk.
+    pub(crate) fn new(frozen: FrozenState, vote: Vote, expires: Instant) -> Self {
+        Self {
+            stream: random_id(),
+            vote,
+            number: 0,
+            from: home_range(frozen.home).start,
+            total: Total::default(),
+            bytes: 0,
+            ended: false,
+            expires,
+            frozen,
+        }
+    }
+
+    pub(crate) fn expired(&self) -> bool {
+        Instant::now() >= self.expires
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// The count and checksum of the rows so far.
+    pub(crate) fn total(&self) -> Total {
+        self.total
+    }
+
+    /// The next chunk; `None` after the last.
+    pub(crate) fn next(&mut self) -> Result<Option<Chunk>, Error> {
+        if self.ended {
+            return Ok(None);
+        }
+        let rows = self.next_rows()?;
+        let chunk = Chunk {
+            stream: self.stream,
+            number: self.number,
+            vote: self.vote,
+            progress: self.frozen.progress.clone(),
+            rows,
+            total: self.ended.then_some(self.total),
+        };
+        self.number += 1;
+        Ok(Some(chunk))
+    }
+
+    fn next_rows(&mut self) -> Result<Vec<(Bytes, Option<Bytes>)>, Error> {
+        let range = home_range(self.frozen.home);
+        let home_bytes = home_bytes(self.frozen.home);
+        let mut rows = Vec::new();
+        let mut bytes = 0;
+        for row in self
+            .frozen
+            .view
+            .scan(Column::State, self.from.clone()..range.end)
+        {
+            let (key, value) = row?;
+            if bytes >= CHUNK_BYTES_MAX {
+                self.from = key;
+                return Ok(rows);
+            }
+            let payload = if value.is_empty() {
+                None
+            } else {
+                Some(value::open(WHAT, &key, value)?)
+            };
+            let key = key.slice(home_bytes..);
+            self.total.add(&key, payload.as_ref());
+            let row_bytes = key.len() + payload.as_ref().map_or(0, Bytes::len);
+            bytes += row_bytes;
+            self.bytes += row_bytes as u64;
+            rows.push((key, payload));
+        }
+        self.ended = true;
+        Ok(rows)
+    }
+}
+
+impl Total {
+    fn add(&mut self, key: &[u8], payload: Option<&Bytes>) {
+        let checksum = crc32c::crc32c_append(self.checksum, key);
+        self.checksum =
+            payload.map_or(checksum, |payload| crc32c::crc32c_append(checksum, payload));
+        self.rows += 1;
+    }
+}
+
+/// Receives the chunks of one transfer.
+pub(crate) struct ChunkWriter {
+    home: Home,
+    stream: u64,
+    vote: Vote,
+    progress: Progress,
+    next: u32,
+    total: Total,
+}
+
+impl ChunkWriter {
+    /// Begins a transfer with the home and the fields of the first chunk. Give that chunk to [`ChunkWriter::accept`], too.
+    pub(crate) fn new(home: Home, first: &Chunk) -> Self {
+        Self {
+            home,
+            stream: first.stream,
+            vote: first.vote,
+            progress: first.progress.clone(),
+            next: 0,
+            total: Total::default(),
+        }
+    }
+
+    /// The generation that receives the rows.
+    pub(crate) fn home(&self) -> Home {
+        self.home
+    }
+
+    /// Whether this is the last accepted chunk again: its answer was lost.
+    pub(crate) fn is_repeated(&self, chunk: &Chunk) -> bool {
+        self.stream == chunk.stream && chunk.number.checked_add(1) == Some(self.next)
+    }
+
+    /// Writes a chunk's rows, without sync. Returns the complete state after the last chunk.
+    pub(crate) fn accept(
+        &mut self,
+        states: &States,
+        chunk: Chunk,
+    ) -> Result<Option<ReceivedState>, Error> {
+        if (chunk.stream, chunk.number, chunk.vote) != (self.stream, self.next, self.vote) {
+            return Err(refuse("a chunk is missing"));
+        }
+        if chunk.progress != self.progress {
+            return Err(refuse("its chunks belong to different states"));
+        }
+        let mut batch = Batch::default();
+        let prefix = home_range(self.home).start;
+        for (suffix, payload) in chunk.rows {
+            self.total.add(&suffix, payload.as_ref());
+            let mut key = BytesMut::with_capacity(prefix.len() + suffix.len());
+            key.extend_from_slice(&prefix);
+            key.extend_from_slice(&suffix);
+            let key = key.freeze();
+            let value = payload.map_or(Bytes::new(), |payload| value::seal(&key, &payload));
+            batch.put(Column::State, key, value);
+        }
+        states.write(batch)?;
+        self.next += 1;
+        match chunk.total {
+            None => Ok(None),
+            Some(total) => self.finish(states, total).map(Some),
+        }
+    }
+
+    fn finish(&self, states: &States, total: Total) -> Result<ReceivedState, Error> {
+        if total != self.total && !failpoints::on(Break::SnapshotUnchecked) {
+            return Err(refuse(
+                "the count or the checksum of its rows does not match",
+            ));
+        }
+        if read_progress(states.view().store().as_ref(), self.home)? != self.progress {
+            return Err(refuse("its state is not the announced one"));
+        }
+        Ok(ReceivedState {
+            home: self.home,
+            progress: self.progress.clone(),
+        })
+    }
+}
+
+/// Copies a snapshot into another generation on the same node.
+pub(crate) fn copy(
+    frozen: FrozenState,
+    home: Home,
+    states: &States,
+) -> Result<ReceivedState, Error> {
+    let mut sender = ChunkReader::new(frozen, Vote::default(), Instant::now());
+    let mut receiver = None;
+    while let Some(chunk) = sender.next()? {
+        let receiver = receiver.get_or_insert_with(|| ChunkWriter::new(home, &chunk));
+        if let Some(received) = receiver.accept(states, chunk)? {
+            return Ok(received);
+        }
+    }
+    Err(refuse("its last chunk is missing"))
+}
+
+/// The length of the home prefix of a key.
+fn home_bytes(home: Home) -> usize {
+    home_range(home).start.len()
+}
+
+pub(crate) fn refuse(detail: &str) -> Error {
+    Error::Corrupt {
+        what: "snapshot",
+        detail: detail.to_owned(),
+    }
+}
+
+fields!(Total: rows, checksum);
+fields!(Chunk: stream, number, vote, progress, total, rows);
+
+impl Code for ChunkAnswer {
+    fn put(&self, out: &mut BytesMut) {
+        match self {
+            Self::Next => 0_u8.put(out),
+            Self::Installed(vote) => {
+                1_u8.put(out);
+                vote.put(out);
+            }
+            Self::HigherVote(vote) => {
+                2_u8.put(out);
+                vote.put(out);
+            }
+            Self::Refused(reason) => {
+                3_u8.put(out);
+                Bytes::copy_from_slice(reason.as_bytes()).put(out);
+            }
+        }
+    }
+    fn read(input: &mut Bytes) -> Option<Self> {
+        Some(match u8::read(input)? {
+            0 => Self::Next,
+            1 => Self::Installed(Vote::read(input)?),
+            2 => Self::HigherVote(Vote::read(input)?),
+            3 => Self::Refused(String::from_utf8(Bytes::read(input)?.to_vec()).ok()?),
+            _ => return None,
+        })
+    }
+}
+
+#[cfg(test)]
+#[path = "transfer_tests.rs"]
+mod tests;

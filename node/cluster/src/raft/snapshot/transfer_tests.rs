@@ -1,0 +1,179 @@
+//! Transfers of a state, complete and damaged.
+
+#![allow(clippy::unwrap_used)]
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use openraft::testing::log_id;
+use proptest::prelude::*;
+use roost_base::types::{ReplicaId, ShardId};
+use roost_state::storage::keys::Key;
+use roost_state::storage::memory::MemoryStore;
+use roost_state::storage::{Read as _, Store as _};
+
+use super::super::super::types::StoredMembership;
+use super::super::super::types::codec::{self, decode_message, encode_message};
+use super::*;
+
+const FROM: Home = Home {
+    replica: ReplicaId(1),
+    generation: 0,
+};
+const TO: Home = Home {
+    replica: ReplicaId(2),
+    generation: 7,
+};
+
+/// A state with rows of these sizes. Every third row has only a key.
+fn state(sizes: &[usize]) -> (MemoryStore, FrozenState) {
+    let store = MemoryStore::new();
+    let progress = Progress {
+        applied: Some(log_id(3, 1, 99)),
+        membership: StoredMembership::default(),
+    };
+    let mut batch = Batch::default();
+    let mut put = |key: Key<'_>, payload: Option<Vec<u8>>| {
+        let key = key.encode();
+        let value = payload.map_or(Bytes::new(), |payload| value::seal(&key, &payload));
+        batch.put(Column::State, key, value);
+    };
+    put(
+        Key::RaftState(FROM),
+        Some(codec::encode(&progress).to_vec()),
+    );
+    for (seq, size) in sizes.iter().enumerate() {
+        let payload = (seq % 3 != 2).then(|| vec![u8::try_from(seq % 251).unwrap(); *size]);
+        put(Key::Entry(FROM, "user", seq as u64), payload);
+    }
+    store.write(batch).unwrap();
+    let states = States::open(Arc::new(store.clone()), ShardId(0), FROM.replica).unwrap();
+    let SnapshotData::Frozen(frozen) = *current(&states).unwrap().snapshot else {
+        unreachable!("the current state is frozen");
+    };
+    (store, frozen)
+}
+
+fn chunks(frozen: FrozenState) -> Vec<Chunk> {
+    let mut sender = ChunkReader::new(frozen, Vote::new_committed(3, 1), Instant::now());
+    let mut chunks = Vec::new();
+    while let Some(chunk) = sender.next().unwrap() {
+        chunks.push(decode_message("chunk", encode_message(&chunk)).unwrap());
+    }
+    chunks
+}
+
+fn receive(store: &MemoryStore, chunks: Vec<Chunk>) -> Result<Option<ReceivedState>, Error> {
+    let states = States::open(Arc::new(store.clone()), ShardId(0), TO.replica).unwrap();
+    let mut receiver = ChunkWriter::new(TO, &chunks[0]);
+    let mut received = None;
+    for chunk in chunks {
+        received = receiver.accept(&states, chunk)?;
+    }
+    Ok(received)
+}
+
+/// The rows of a generation: keys without the home prefix, values without their seal.
+fn rows(store: &MemoryStore, home: Home) -> BTreeMap<Bytes, Option<Bytes>> {
+    let rows = store.scan(Column::State, home_range(home));
+    rows.map(|row| {
+        let (key, value) = row.unwrap();
+        let payload = (!value.is_empty()).then(|| value::open("row", &key, value).unwrap());
+        (key.slice(home_bytes(home)..), payload)
+    })
+    .collect()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(32))]
+
+    #[test]
+    fn a_state_arrives_whole(sizes in prop::collection::vec(0_usize..150_000, 0..12)) {
+        let (source, frozen) = state(&sizes);
+        let target = MemoryStore::new();
+        let chunks = chunks(frozen);
+        for chunk in &chunks {
+            let bytes: usize = chunk.rows.iter().map(|(_, value)| value.as_ref().map_or(0, Bytes::len)).sum();
+            prop_assert!(bytes <= CHUNK_BYTES_MAX + 150_000);
+        }
+        let received = receive(&target, chunks).unwrap().expect("the last chunk ends it");
+        prop_assert_eq!(received.home, TO);
+        prop_assert_eq!(received.progress.applied, Some(log_id(3, 1, 99)));
+        prop_assert_eq!(rows(&source, FROM), rows(&target, TO));
+    }
+
+    /// If any part of a transfer is left out or changed on the way, the state is refused.
+    #[test]
+    fn a_changed_transfer_is_refused(which: prop::sample::Index, how in 0..5) {
+        let (_, frozen) = state(&[200_000; 9]);
+        let mut chunks = chunks(frozen);
+        prop_assert!(chunks.len() > 3);
+        // Not the first chunk: the inbox refuses a transfer that begins with a later one.
+        let at = 1 + which.index(chunks.len() - 1);
+        match how {
+            0 => { chunks.remove(at); }
+            1 => { chunks[at].rows.pop(); }
+            2 => chunks[at].stream ^= 1,
+            3 => chunks[at].progress.applied = None,
+            _ => chunks[at].rows.push((Bytes::from_static(b"\x04more"), None)),
+        }
+        let taken = receive(&MemoryStore::new(), chunks);
+        prop_assert!(!matches!(taken, Ok(Some(_))));
+    }
+}
+
+#[test]
+fn a_damaged_row_is_not_sent() {
+    let (store, _) = state(&[10; 3]);
+    store.flip_bit(Column::State, &Key::Entry(FROM, "user", 1).encode());
+    let states = States::open(Arc::new(store.clone()), ShardId(0), FROM.replica).unwrap();
+    let SnapshotData::Frozen(frozen) = *current(&states).unwrap().snapshot else {
+        unreachable!("the current state is frozen");
+    };
+    let mut sender = ChunkReader::new(frozen, Vote::default(), Instant::now());
+    assert!(matches!(sender.next(), Err(Error::Corrupt { .. })));
+}
+
+/// A frozen view does not change when the state does.
+#[test]
+fn a_snapshot_is_of_one_moment() {
+    let (store, frozen) = state(&[10; 3]);
+    let mut batch = Batch::default();
+    batch.delete_range(Column::State, home_range(FROM));
+    store.write(batch).unwrap();
+    let received = receive(&MemoryStore::new(), chunks(frozen)).unwrap();
+    assert!(received.is_some());
+}
+
+/// The next start removes the rows of an unfinished install. A view keeps its generation on disk.
+#[test]
+fn generations_come_and_go() {
+    let (store, frozen) = state(&[10; 3]);
+    let states = States::open(Arc::new(store.clone()), ShardId(0), FROM.replica).unwrap();
+    let left_over = states.reserve();
+    copy(frozen, left_over, &states).unwrap();
+    assert!(!rows(&store, left_over).is_empty());
+    let states = States::open(Arc::new(store.clone()), ShardId(0), FROM.replica).unwrap();
+    assert!(rows(&store, left_over).is_empty());
+    assert!(!rows(&store, FROM).is_empty());
+
+    let view = states.view();
+    states.switch(states.reserve());
+    states.sweep().unwrap();
+    assert!(!rows(&store, FROM).is_empty());
+    drop(view);
+    states.sweep().unwrap();
+    assert!(rows(&store, FROM).is_empty());
+}
+
+/// openraft's worker may outlive its group. It then cannot write to the state of a group that was opened again.
+#[test]
+fn a_closed_state_is_not_written() {
+    let store = MemoryStore::new();
+    let states = States::open(Arc::new(store.clone()), ShardId(0), FROM.replica).unwrap();
+    states.close();
+    let mut batch = Batch::default();
+    batch.put(Column::State, home_range(FROM).start, "late");
+    assert!(states.write(batch).is_err());
+    assert_eq!(store.unsynced(), 1, "only what opening wrote");
+}

@@ -1,0 +1,493 @@
+//! A cluster of nodes with one replica each, in one thread, over a simulated network.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use prost::Message as _;
+use roost_base::types::{NodeId, ReplicaId, ShardId};
+use roost_base::versions::FEATURE_LEVEL;
+use roost_proto::peer::{
+    AttachRequest, AttachResponse, Detach, Grant, Request, Response, request, response,
+};
+use roost_proto::storage::{Batch, DeviceOutcome, Outcome, outcome};
+use roost_state::shard::{BatchOutcome, Effects, Machine, Txn};
+use roost_state::storage::keys::Key;
+use roost_state::storage::memory::MemoryStore;
+use roost_state::storage::{Column, Store, value};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use super::super::{
+    GroupConfig, Keep, RaftGroup, Role, SnapshotLimits, Survivor, Timing, heartbeat, recover,
+};
+use crate::peer::{self, AttachmentId, Lane, Peers, PushSink};
+use crate::syncer::Syncer;
+
+/// Counts batches. Each batch adds a row with its time, and its outcome is the number of batches so far.
+pub(super) struct Counter;
+
+impl Machine for Counter {
+    fn apply(
+        &self,
+        txn: &mut Txn<'_>,
+        batch: &Batch,
+    ) -> Result<BatchOutcome, roost_state::storage::Error> {
+        let total = Key::Applied(txn.home()).encode();
+        let before = match txn.get(&total)? {
+            Some(value) => value::decode::<roost_proto::storage::Applied>("total", &total, value)?,
+            None => roost_proto::storage::Applied::default(),
+        };
+        let accounts = before.accounts + 1;
+        let after = roost_proto::storage::Applied { accounts, ..before };
+        let after = value::encode(&total, &after);
+        txn.put(total, after);
+        // Rows of some size, so that a snapshot has several chunks.
+        let row = Key::Entry(txn.home(), "counter", batch.time_ms).encode();
+        let value = value::seal(&row, &vec![7; 3_000]);
+        txn.put(row, value);
+        // Also a row that has only a key.
+        txn.put(Key::Trim(txn.home(), "counter").encode(), Bytes::new());
+        let outcome = Outcome::from(outcome::Outcome::Device(DeviceOutcome {
+            is_pin_verified: false,
+            device: u32::try_from(accounts).unwrap(),
+            incarnation: 0,
+        }));
+        Ok(BatchOutcome {
+            outcomes: vec![outcome],
+            effects: Effects::default(),
+        })
+    }
+
+    fn renumber(
+        &self,
+        _: &mut Txn<'_>,
+        _: roost_state::shard::Leap,
+        _: Option<&str>,
+    ) -> Result<Option<String>, roost_state::storage::Error> {
+        Ok(None)
+    }
+}
+
+/// The batch that [`Counter`] stores under this number.
+pub(super) fn batch(number: u64) -> Bytes {
+    batch_of(number, FEATURE_LEVEL)
+}
+
+/// The same, with a given feature level.
+pub(super) fn batch_of(number: u64, feature_level: u32) -> Bytes {
+    let batch = Batch {
+        time_ms: number,
+        feature_level,
+        ..Batch::default()
+    };
+    batch.encode_to_vec().into()
+}
+
+pub(super) fn node(number: u64) -> NodeId {
+    NodeId::from_bytes(u128::from(number).to_be_bytes())
+}
+
+/// A check that runs at every answer that leaves a node.
+pub(super) type AtAnswer = Arc<dyn Fn(u64, &MemoryStore, &Request) + Send + Sync>;
+
+#[derive(Clone, Default)]
+pub(super) struct Net(Arc<Mutex<Wires>>);
+
+#[derive(Default)]
+struct Wires {
+    up: BTreeMap<NodeId, (u64, Arc<RaftGroup>, MemoryStore)>,
+    /// Directed links that are cut: nothing passes from the first node to the second.
+    cut: BTreeSet<(NodeId, NodeId)>,
+    at_answer: Option<AtAnswer>,
+    /// Additional delay of entries, as on a link with low bandwidth.
+    entries_take: Duration,
+    /// A node whose entries never arrive, though all its other messages do.
+    mute: Option<NodeId>,
+    /// Nodes whose processes have died. All other nodes notice this at once.
+    lost: watch::Sender<BTreeSet<NodeId>>,
+}
+
+/// One node's connection to the network.
+struct Plug {
+    from: NodeId,
+    net: Net,
+}
+
+const ONE_WAY: Duration = Duration::from_micros(500);
+
+impl Peers for Plug {
+    fn call(
+        &self,
+        to: NodeId,
+        lane: Lane,
+        deadline: Duration,
+        request: Request,
+    ) -> BoxFuture<'_, Result<Response, peer::Error>> {
+        let passed = async move {
+            let longer = match (lane, &*self.net.0.lock()) {
+                (Lane::Traffic, net) if net.mute == Some(self.from) => {
+                    return Err(peer::Error::Unreachable(to));
+                }
+                (Lane::Traffic, net) => net.entries_take,
+                _ => Duration::ZERO,
+            };
+            tokio::time::sleep(ONE_WAY + longer).await;
+            let Some((number, group, store)) = self.net.reach(self.from, to) else {
+                return Err(peer::Error::Unreachable(to));
+            };
+            let answer = match request.request.clone() {
+                Some(request::Request::Raft(raft)) => {
+                    group.handle(raft).await.map(response::Response::Raft)
+                }
+                Some(request::Request::Heartbeats(heartbeats)) => Ok(
+                    response::Response::Heartbeats(heartbeat::hear([group], &heartbeats)),
+                ),
+                _ => return Err(peer::Error::Unreachable(to)),
+            };
+            let at_answer = self.net.0.lock().at_answer.clone();
+            if let Some(check) = at_answer {
+                check(number, &store, &request);
+            }
+            tokio::time::sleep(ONE_WAY).await;
+            if self.net.reach(to, self.from).is_none() {
+                return Err(peer::Error::TimedOut(to));
+            }
+            Ok(Response {
+                response: Some(answer.unwrap_or_else(response::Response::Failure)),
+            })
+        };
+        async move {
+            let answered = tokio::time::timeout(deadline, passed).await;
+            answered.unwrap_or(Err(peer::Error::TimedOut(to)))
+        }
+        .boxed()
+    }
+
+    fn attach(
+        &self,
+        node: NodeId,
+        _: Duration,
+        _: AttachRequest,
+        _: PushSink,
+    ) -> BoxFuture<'_, Result<(AttachmentId, AttachResponse), peer::Error>> {
+        async move { Err(peer::Error::Unreachable(node)) }.boxed()
+    }
+
+    fn grant(&self, _: NodeId, _: Grant) {}
+
+    fn detach(&self, _: NodeId, _: Detach) {}
+
+    fn lost(&self) -> watch::Receiver<BTreeSet<NodeId>> {
+        self.net.0.lock().lost.subscribe()
+    }
+}
+
+impl Net {
+    fn reach(&self, from: NodeId, to: NodeId) -> Option<(u64, Arc<RaftGroup>, MemoryStore)> {
+        let wires = self.0.lock();
+        let open = !wires.cut.contains(&(from, to)) && wires.up.contains_key(&from);
+        open.then(|| wires.up.get(&to).cloned()).flatten()
+    }
+}
+
+struct Node {
+    group: Arc<RaftGroup>,
+    ticker: JoinHandle<()>,
+}
+
+/// The cluster. A node and its first replica have the same number.
+pub(super) struct Cluster {
+    pub net: Net,
+    disks: BTreeMap<u64, MemoryStore>,
+    /// The replica on each node.
+    replicas: BTreeMap<u64, ReplicaId>,
+    nodes: BTreeMap<u64, Node>,
+    snapshots: Snapshots,
+    /// Duration of each sync; if `None`, a sync takes no time.
+    syncs_take: Option<Arc<Mutex<Duration>>>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Snapshots {
+    pub bytes_per_second: u64,
+    pub life: Duration,
+}
+
+impl Snapshots {
+    const QUICK: Self = Self {
+        bytes_per_second: 1 << 40,
+        life: Timing::LOCAL.snapshot_life,
+    };
+}
+
+impl Cluster {
+    /// Nodes 1 to 3, with a group that has a leader.
+    pub(super) async fn start(seed: u64) -> Self {
+        Self::start_of(3, seed).await
+    }
+
+    /// Nodes 1 to `nodes`, with a group that has a leader.
+    pub(super) async fn start_of(nodes: u64, seed: u64) -> Self {
+        Self::start_with(nodes, seed, Snapshots::QUICK).await
+    }
+
+    /// The same, with these limits for snapshots.
+    pub(super) async fn start_with(nodes: u64, seed: u64, snapshots: Snapshots) -> Self {
+        Self::found(nodes, seed, snapshots, None).await
+    }
+
+    /// Nodes 1 to 3, with disks that [`Cluster::slow_syncs`] can slow down.
+    pub(super) async fn start_on_disks(seed: u64) -> Self {
+        Self::found(3, seed, Snapshots::QUICK, Some(Arc::default())).await
+    }
+
+    async fn found(
+        nodes: u64,
+        seed: u64,
+        snapshots: Snapshots,
+        syncs_take: Option<Arc<Mutex<Duration>>>,
+    ) -> Self {
+        super::super::seed(seed + crate::testing::seed());
+        let mut cluster = Self {
+            net: Net::default(),
+            disks: BTreeMap::new(),
+            replicas: BTreeMap::new(),
+            nodes: BTreeMap::new(),
+            snapshots,
+            syncs_take,
+        };
+        let members: BTreeMap<ReplicaId, NodeId> = (1..=nodes)
+            .map(|number| (ReplicaId(number), node(number)))
+            .collect();
+        for number in 1..=nodes {
+            cluster.disks.insert(number, MemoryStore::new());
+            cluster.replicas.insert(number, ReplicaId(number));
+            cluster.open(number).await;
+            let group = cluster.group(number);
+            group.initialize(members.clone()).await.unwrap();
+            group.initialize(members.clone()).await.unwrap();
+        }
+        cluster.leader().await;
+        cluster
+    }
+
+    pub(super) fn group(&self, number: u64) -> Arc<RaftGroup> {
+        self.nodes[&number].group.clone()
+    }
+
+    pub(super) fn disk(&self, number: u64) -> MemoryStore {
+        self.disks[&number].clone()
+    }
+
+    /// Delays all entries by `longer` from now on.
+    pub(super) fn slow_entries(&self, longer: Duration) {
+        self.net.0.lock().entries_take = longer;
+    }
+
+    /// Makes each sync on each node take this long from now on.
+    pub(super) fn slow_syncs(&self, take: Duration) {
+        *self.syncs_take.as_ref().unwrap().lock() = take;
+    }
+
+    fn syncer(&self, store: Arc<dyn Store>) -> Syncer {
+        match self.syncs_take.clone() {
+            None => Syncer::inline(store, |_| ()),
+            Some(take) => Syncer::slow(store, move || *take.lock(), |_| ()),
+        }
+    }
+
+    /// Drops all entries that a node sends from now on.
+    pub(super) fn mute(&self, number: u64) {
+        self.net.0.lock().mute = Some(node(number));
+    }
+
+    pub(super) fn at_answer(&self, check: AtAnswer) {
+        self.net.0.lock().at_answer = Some(check);
+    }
+
+    /// Opens a node's replica with the data on its disk.
+    pub(super) async fn open(&mut self, number: u64) {
+        let disk = self.disk(number);
+        let replica = self.replicas[&number];
+        let store: Arc<dyn Store> = Arc::new(disk.clone());
+        let peers: Arc<dyn Peers> = Arc::new(Plug {
+            from: node(number),
+            net: self.net.clone(),
+        });
+        let group = RaftGroup::open(GroupConfig {
+            shard: ShardId(0),
+            replica,
+            syncer: Arc::new(self.syncer(store.clone())),
+            store,
+            machine: Arc::new(Counter),
+            peers: Arc::clone(&peers),
+            timing: Timing {
+                snapshot_life: self.snapshots.life,
+                ..Timing::LOCAL
+            },
+            log_cache_bytes_max: 1 << 20,
+            pace: Arc::new(SnapshotLimits::new(self.snapshots.bytes_per_second, 2)),
+            effects: Arc::new(|_| ()),
+        });
+        let group = Arc::new(group.await.unwrap());
+        let wires = (number, group.clone(), disk);
+        {
+            let mut net = self.net.0.lock();
+            net.up.insert(node(number), wires);
+            net.lost.send_if_modified(|lost| lost.remove(&node(number)));
+        }
+        let ticking = group.clone();
+        let ticker = tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(Timing::LOCAL.heartbeat).await;
+                heartbeat::send([Arc::clone(&ticking)], &peers).await;
+            }
+        });
+        self.nodes.insert(number, Node { group, ticker });
+    }
+
+    /// Kills the node's process. The other nodes notice it. Unsynced batches are lost, except the first `keep`.
+    pub(super) async fn crash(&mut self, number: u64, keep: usize) {
+        let node_id = node(number);
+        {
+            let mut net = self.net.0.lock();
+            net.up.remove(&node_id);
+            net.lost.send_if_modified(|lost| lost.insert(node_id));
+        }
+        let Some(dead) = self.nodes.remove(&number) else {
+            return;
+        };
+        dead.ticker.abort();
+        let disk = self.disks[&number].crash(keep);
+        self.disks.insert(number, disk);
+        dead.group.shutdown().await;
+    }
+
+    /// Replaces the node's disk by an empty one, with a new replica. A node with a new number is added.
+    pub(super) async fn replace(&mut self, number: u64, replica: ReplicaId) {
+        self.crash(number, 0).await;
+        self.disks.insert(number, MemoryStore::new());
+        self.replicas.insert(number, replica);
+        self.open(number).await;
+    }
+
+    /// Lets the replica of a dead node continue alone, under a new id.
+    pub(super) async fn recover(&mut self, number: u64) {
+        let replica = self.replicas[&number];
+        let store: Arc<dyn Store> = Arc::new(self.disk(number));
+        let survivor = Survivor {
+            shard: ShardId(0),
+            replica,
+            node: node(number),
+            syncer: Arc::new(self.syncer(store.clone())),
+            store,
+            machine: Arc::new(Counter),
+            leap: roost_state::shard::Leap::recovery(0),
+        };
+        recover(survivor).await.unwrap();
+        self.replicas.insert(number, replica.successor());
+        self.open(number).await;
+    }
+
+    pub(super) fn cut(&self, from: u64, to: u64) {
+        self.net.0.lock().cut.insert((node(from), node(to)));
+    }
+
+    /// Cuts a node off from all others, in both directions.
+    pub(super) fn isolate(&self, number: u64) {
+        for other in self.nodes.keys().filter(|other| **other != number) {
+            self.cut(number, *other);
+            self.cut(*other, number);
+        }
+    }
+
+    pub(super) fn heal(&self) {
+        self.net.0.lock().cut.clear();
+    }
+
+    /// The number of the node that leads and serves, confirmed by a majority.
+    pub(super) async fn leader(&self) -> u64 {
+        let found = async {
+            loop {
+                for (number, node) in &self.nodes {
+                    if node.group.state().now().serves() && node.group.confirm_read().await.is_ok()
+                    {
+                        return *number;
+                    }
+                }
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(30), found)
+            .await
+            .expect("a majority is up, so there is a leader")
+    }
+
+    /// Proposes a batch at the current leader until it is accepted.
+    pub(super) async fn accept(&self, number: u64) -> Outcome {
+        let accepted = async {
+            loop {
+                let group = self.group(self.leader().await);
+                let proposed = group.propose(batch(number));
+                let limit = Duration::from_secs(2);
+                if let Ok(Ok(mut outcomes)) = tokio::time::timeout(limit, proposed).await {
+                    return outcomes.remove(0);
+                }
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), accepted)
+            .await
+            .expect("a majority is up")
+    }
+
+    /// The numbers of the batches in a node's applied state.
+    pub(super) fn numbers(&self, number: u64) -> BTreeSet<u64> {
+        let view = self.group(number).view();
+        let range = roost_state::storage::keys::entries_of_user(view.home(), "counter");
+        let rows: Vec<_> = view
+            .store()
+            .scan(Column::State, range)
+            .map(|row| row.unwrap())
+            .collect();
+        let number = |key: &Bytes| match Key::decode(Column::State, key).unwrap() {
+            Key::Entry(_, _, number) => number,
+            other => panic!("{other:?}"),
+        };
+        rows.iter().map(|(key, _)| number(key)).collect()
+    }
+
+    /// Waits until a node has applied what the leader has.
+    pub(super) async fn catches_up(&self, number: u64) {
+        let leader = self.leader().await;
+        let wanted = self.group(leader).state().now().last_applied;
+        let mut state = self.group(number).state();
+        let caught_up = state.wait_for(|state| state.last_applied >= wanted);
+        tokio::time::timeout(Duration::from_secs(60), caught_up)
+            .await
+            .expect("the leader replicates")
+            .expect("the group lives");
+        self.group(number).catch_up().await.unwrap();
+    }
+
+    /// Purges as much of a node's log as possible.
+    pub(super) async fn purge(&self, number: u64) -> Option<u64> {
+        let keep = Keep {
+            age: Duration::ZERO,
+            bytes: 0,
+        };
+        self.group(number).collect(keep).await.unwrap()
+    }
+
+    pub(super) fn term(&self, number: u64) -> u64 {
+        self.group(number).state().now().term
+    }
+
+    pub(super) fn role(&self, number: u64) -> Role {
+        self.group(number).state().now().role
+    }
+}

@@ -1,0 +1,93 @@
+//! The vocabulary of the module: openraft's types as they are used here ([`TypeConfig`]), and their encoding ([`codec`]).
+//!
+//! These types stay inside `raft`. The layers above use [`roost_base::types`] and the types that `group` defines.
+
+pub(super) mod codec;
+mod runtime;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use openraft::RaftTypeConfig;
+use roost_base::types::NodeId;
+use roost_proto::storage::Outcome;
+use roost_state::storage::Read;
+use roost_state::storage::keys::Home;
+
+pub use self::runtime::seed;
+pub(super) use self::runtime::{limit_next_call, random_below, random_id};
+
+/// The set of types that openraft is instantiated with.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct TypeConfig;
+
+impl RaftTypeConfig for TypeConfig {
+    type D = BatchBytes;
+    type R = Outcomes;
+    /// A `ReplicaId`.
+    type NodeId = u64;
+    /// The node that the replica is on. Its address is not stored here, because it may change.
+    type Node = NodeId;
+    type Entry = Entry;
+    type SnapshotData = SnapshotData;
+    type AsyncRuntime = runtime::Runtime;
+    type Responder = openraft::impls::OneshotResponder<Self>;
+}
+
+/// An encoded `storage.Batch`. The proposer encodes it once; the same bytes go to disk and to the wire.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct BatchBytes(pub Bytes);
+
+/// One outcome for each command of the batch; empty for entries that Raft writes itself.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Outcomes(pub Vec<Outcome>);
+
+/// The progress of a replica's state. Every batch writes this row with its changes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Progress {
+    /// The last entry that the state contains.
+    pub applied: Option<LogId>,
+    /// The newest membership up to that entry.
+    pub membership: StoredMembership,
+}
+
+/// The data of a snapshot, as openraft passes it around.
+pub(super) enum SnapshotData {
+    /// No data yet.
+    Empty,
+    /// The sender's side.
+    Frozen(FrozenState),
+    /// The receiver's side: complete and verified.
+    Received(ReceivedState),
+}
+
+/// The sender's frozen view of its state.
+pub(super) struct FrozenState {
+    pub view: Arc<dyn Read>,
+    pub home: Home,
+    pub progress: Progress,
+}
+
+/// A received state in its own generation, not yet in use.
+pub(super) struct ReceivedState {
+    pub home: Home,
+    pub progress: Progress,
+}
+
+pub(super) use openraft::ServerState;
+
+pub(super) type Entry = openraft::Entry<TypeConfig>;
+pub(super) type Payload = openraft::EntryPayload<TypeConfig>;
+pub(super) type LogId = openraft::LogId<u64>;
+pub(super) type Vote = openraft::Vote<u64>;
+pub(super) type Membership = openraft::Membership<u64, NodeId>;
+pub(super) type StoredMembership = openraft::StoredMembership<u64, NodeId>;
+pub(super) type Snapshot = openraft::Snapshot<TypeConfig>;
+pub(super) type SnapshotMeta = openraft::SnapshotMeta<u64, NodeId>;
+pub(super) type StorageError = openraft::StorageError<u64>;
+pub(super) type AppendRequest = openraft::raft::AppendEntriesRequest<TypeConfig>;
+pub(super) type AppendResponse = openraft::raft::AppendEntriesResponse<u64>;
+pub(super) type VoteRequest = openraft::raft::VoteRequest<u64>;
+pub(super) type VoteResponse = openraft::raft::VoteResponse<u64>;
+pub(super) type Metrics = openraft::RaftMetrics<u64, NodeId>;
+pub(super) type Raft = openraft::Raft<TypeConfig>;

@@ -1,0 +1,143 @@
+//! What a leader tells devices about their account, and how it works on the timetable.
+
+#![allow(clippy::unwrap_used)]
+
+use roost_base::auth::{ClusterSecret, Hash};
+use roost_base::types::DeviceId;
+use roost_proto::accounts::PushService;
+use roost_proto::peer::Authenticate;
+use roost_proto::storage::command::Command;
+use roost_proto::storage::job::Job;
+use roost_proto::storage::{FinishJob, Register, RequestPin, SetPush, Suspend};
+
+use super::*;
+use crate::testing::{add, leader, messages, parts, propose};
+
+const PHONE: &str = "+4915112345678";
+
+async fn register(replica: &Replica, number: u8) {
+    let request = bytes::Bytes::from(vec![number; 32]);
+    let ask = RequestPin {
+        call: 1,
+        user: PHONE.to_owned(),
+        request: request.clone(),
+        network: number.into(),
+    };
+    replica.propose(Command::RequestPin(ask)).await.unwrap();
+    let jobs = reader(&replica.view()).due_jobs(u64::MAX, None, 9).unwrap();
+    let mut pins = jobs.iter().filter_map(|(_, job)| match &job.job {
+        Some(Job::SendPin(pin)) => Some(pin),
+        _ => None,
+    });
+    let sent = pins.find(|pin| pin.request == request).unwrap();
+    let secret = ClusterSecret::default();
+    let pin = secret.pin(PHONE, &request, sent.requested_ms);
+    let register = Register {
+        user: PHONE.to_owned(),
+        request,
+        pin_hash: secret.code_hash(PHONE, &pin).to_vec().into(),
+        name: "phone".to_owned(),
+        key_hash: Hash::of(&[number; 32]).as_bytes().to_vec().into(),
+        ..Register::default()
+    };
+    replica.propose(Command::Register(register)).await.unwrap();
+}
+
+/// The code of the refusal, if the login is refused.
+async fn log_in(replica: &Replica, device: u32, key: u8) -> Option<Code> {
+    let request = Authenticate {
+        user: PHONE.to_owned(),
+        device,
+        key: vec![key; 32].into(),
+        ..Authenticate::default()
+    };
+    let answer = replica.authenticate(&request).await.unwrap();
+    answer.error.map(|error| error.code())
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_right_key_is_told_why_a_device_may_not_log_in() {
+    let group = leader().await;
+    let replica = Replica::start(group.replica(), parts(&group));
+    register(&replica, 1).await;
+    assert_eq!(log_in(&replica, 1, 1).await, None);
+    register(&replica, 2).await;
+    let elsewhere = Some(Code::RegisteredElsewhere);
+    assert_eq!(log_in(&replica, 1, 1).await, elsewhere);
+    assert_eq!(log_in(&replica, 1, 2).await, Some(Code::Unauthenticated));
+    assert_eq!(log_in(&replica, 2, 2).await, None);
+    let suspend = Suspend {
+        user: PHONE.to_owned(),
+        suspended: true,
+    };
+    replica.propose(Command::Suspend(suspend)).await.unwrap();
+    assert_eq!(log_in(&replica, 2, 2).await, Some(Code::Suspended));
+    assert_eq!(log_in(&replica, 2, 1).await, Some(Code::Unauthenticated));
+    let account = replica
+        .read(|rows| queries::account(rows, PHONE))
+        .await
+        .unwrap();
+    assert!(account.suspended && account.devices.len() == 1);
+}
+
+/// Goal: the worker gets each job once, and again if it does not finish it within a minute.
+#[tokio::test(start_paused = true)]
+async fn a_job_is_handed_out_again_only_after_a_while() {
+    let group = leader().await;
+    let (jobs, mut waiting) = JobQueues::new();
+    let parts = Parts {
+        external_jobs: jobs,
+        ..parts(&group)
+    };
+    let replica = Replica::start(group.replica(), parts);
+    let mut waiting = waiting.remove(0);
+    register(&replica, 1).await;
+    let first = waiting.recv().await.unwrap();
+    assert!(matches!(&first.job.job, Some(Job::SendPin(pin)) if pin.user == PHONE));
+    tokio::time::sleep(std::time::Duration::from_secs(50)).await;
+    assert!(waiting.try_recv().is_err());
+    assert_eq!(waiting.recv().await, Some(first.clone()));
+    let finish = FinishJob {
+        job: Some(first.id),
+        ..FinishJob::default()
+    };
+    replica.propose(Command::FinishJob(finish)).await.unwrap();
+    tokio::time::sleep(std::time::Duration::from_secs(200)).await;
+    assert!(waiting.try_recv().is_err());
+}
+
+/// Goal: a device that is away is woken for a message, also by a leader that has not seen the message arrive.
+#[tokio::test(start_paused = true)]
+async fn a_device_that_is_away_is_woken() {
+    let group = leader().await;
+    let set = Command::SetPush(SetPush {
+        user: "bob".to_owned(),
+        by_device: 1,
+        service: PushService::Webhook.into(),
+        token: "phone".to_owned(),
+    });
+    propose(&group, vec![add("bob"), set, messages("bob", 1..=1)]).await;
+    let (jobs, mut waiting) = JobQueues::new();
+    let parts = Parts {
+        external_jobs: jobs,
+        ..parts(&group)
+    };
+    let replica = Replica::start(group.replica(), parts);
+    let mut waiting = waiting.remove(PushService::Webhook as usize);
+    tokio::time::sleep(std::time::Duration::from_secs(25)).await;
+    assert!(waiting.try_recv().is_err(), "its client may still attach");
+    let woken = waiting.recv().await.unwrap();
+    assert!(matches!(&woken.job.job, Some(Job::Wake(wake)) if wake.user == "bob"));
+    let finish = FinishJob {
+        job: Some(woken.id),
+        ..FinishJob::default()
+    };
+    replica.propose(Command::FinishJob(finish)).await.unwrap();
+    replica.propose(messages("bob", 2..=2)).await.unwrap();
+    replica.perform(Effects {
+        asleep: vec![(UserId::parse("bob").unwrap(), DeviceId(1))],
+        ..Effects::default()
+    });
+    tokio::time::sleep(std::time::Duration::from_secs(200)).await;
+    assert!(waiting.try_recv().is_err(), "once is enough");
+}

@@ -1,0 +1,253 @@
+//! One attachment or watch: its position in the queue and in the receipts, its credit, and the pushes to it.
+
+use roost_base::metrics;
+use roost_base::types::{DeviceId, NodeId, UserId};
+use roost_proto::peer::{AttachRequest, Ended, Grant, Push, SignalRequest, push};
+use roost_proto::storage::Entry;
+use roost_proto::v1::{self, Code, Epoch};
+use roost_state::shard::read::Reader;
+use roost_state::storage;
+
+use super::Target;
+use crate::peer::{LinkId, LinkPushes};
+use crate::replica::clock::ShardClock;
+
+/// Entries in one push.
+const PAGE_ENTRIES: usize = 128;
+/// Bytes of bodies, or of receipts, in one push, unless a single entry or receipt is larger.
+const PAGE_BYTES: u64 = 256 * 1024;
+/// Receipts in one push.
+const PAGE_RECEIPTS: usize = 256;
+
+/// A session's attachment at the leader.
+pub(super) struct Attachment {
+    pub(super) link: LinkId,
+    pub(super) number: u64,
+    pub(super) device: DeviceId,
+    pub(super) rank: Rank,
+    pushes: LinkPushes,
+    queue: Option<QueueState>,
+    /// Receipts after this revision have not been pushed yet. `None` if the session wants no receipts.
+    receipts_after: Option<u64>,
+    /// Credit for receipts, signals, and pushes that only name expired entries. The window for entries does not count these.
+    credit_notices: i64,
+}
+
+struct QueueState {
+    incarnation: u64,
+    next_seq: u64,
+    /// Copies of messages that the device itself has sent, just before `next_seq`. The session is told of them with the next
+    /// push. They alone are no reason for a push, because the client would have to acknowledge each message that it sends.
+    own: Vec<v1::Range>,
+    /// The session has not reached the end of the queue yet. There it is told of `own` at once, so that its client can know that it has
+    /// everything.
+    is_behind: bool,
+    credit_entries: i64,
+    credit_bytes: i64,
+}
+
+/// Orders the attachments of a device by age: first by the start of the client, then by the start of the session. The
+/// order in which their requests arrive does not matter.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Rank {
+    client: (u64, u64, u64),
+    session: (u64, u64, u64),
+}
+
+impl Rank {
+    fn of(request: &AttachRequest) -> Self {
+        /// Two replicas may lead in the same term, one after the other. The replica with the lower id leads first.
+        fn order(epoch: Epoch) -> (u64, u64, u64) {
+            (epoch.term, epoch.replica, epoch.counter)
+        }
+        let session = request.epoch.unwrap_or_default();
+        Self {
+            client: order(request.client.unwrap_or(session)),
+            session: order(session),
+        }
+    }
+}
+
+impl Attachment {
+    /// Creates the attachment that a session requests.
+    pub(super) fn new(request: &AttachRequest, receipts_after: u64, target: Target) -> Self {
+        let queue = request.cursor.map(|cursor| QueueState {
+            incarnation: cursor.incarnation,
+            next_seq: cursor.seq + 1,
+            own: Vec::new(),
+            is_behind: true,
+            credit_entries: i64::from(request.window_entries),
+            credit_bytes: i64::try_from(request.window_bytes).unwrap_or(i64::MAX),
+        });
+        Self {
+            link: target.link,
+            number: request.attachment,
+            device: DeviceId(request.device),
+            rank: Rank::of(request),
+            pushes: target.pushes,
+            queue,
+            receipts_after: request.receipts.then_some(receipts_after),
+            credit_notices: i64::from(request.window_notices),
+        }
+    }
+
+    pub(super) fn is(&self, link: LinkId, number: u64) -> bool {
+        self.link == link && self.number == number
+    }
+
+    /// Whether this is a watch, which receives no queue and displaces no other session.
+    pub(super) fn is_watch(&self) -> bool {
+        self.queue.is_none()
+    }
+
+    /// Whether entries or receipts are pushed to this session. A session that only sends gets one push: the end of its
+    /// attachment.
+    pub(super) fn is_pushed_to(&self) -> bool {
+        self.queue.is_some() || self.receipts_after.is_some()
+    }
+
+    /// Whether the two attachments exclude each other: a device has one attachment, besides any number of watches.
+    pub(super) fn excludes(&self, other: &Self) -> bool {
+        !self.is_watch() && !other.is_watch() && self.device == other.device
+    }
+
+    pub(super) fn grant(&mut self, grant: &Grant) {
+        self.credit_notices += i64::from(grant.notices);
+        if let Some(queue) = &mut self.queue {
+            queue.credit_entries += i64::from(grant.entries);
+            queue.credit_bytes += i64::try_from(grant.bytes).unwrap_or(i64::MAX);
+        }
+    }
+
+    /// Sends the last push. Without an error the session attaches again.
+    pub(super) fn end(&self, error: Option<v1::Error>, leader: Option<NodeId>) {
+        let leader = leader.map(|node| node.to_string()).unwrap_or_default();
+        self.push(push::Push::Ended(Ended { error, leader }));
+    }
+
+    /// Pushes one page of entries; true if there may be another page.
+    pub(super) fn push_entries(
+        &mut self,
+        reader: &Reader<'_>,
+        clock: &ShardClock,
+        user: &UserId,
+    ) -> Result<bool, storage::Error> {
+        let Some(queue) = &mut self.queue else {
+            return Ok(false);
+        };
+        if queue.credit_entries <= 0 || queue.credit_bytes <= 0 {
+            return Ok(false);
+        }
+        let max_entries =
+            PAGE_ENTRIES.min(usize::try_from(queue.credit_entries).unwrap_or(PAGE_ENTRIES));
+        let max_bytes = PAGE_BYTES.min(queue.credit_bytes.unsigned_abs());
+        let mut page = reader.entries(user.as_str(), queue.next_seq, max_entries, max_bytes)?;
+        let mut own = queue.own.clone();
+        page.take_own(self.device, &mut own);
+        let tells_own = queue.is_behind && !page.is_full && !own.is_empty();
+        if page.entries.is_empty() && page.skipped.is_empty() && !tells_own {
+            (queue.next_seq, queue.own) = (page.next_seq, own);
+            queue.is_behind &= page.is_full;
+            return Ok(page.is_full);
+        }
+        if page.entries.is_empty() {
+            if self.credit_notices <= 0 {
+                return Ok(false);
+            }
+            self.credit_notices -= 1;
+        }
+        let entries = sent_now(page.entries, clock.now_ms());
+        let bytes: usize = entries.iter().map(body_bytes).sum();
+        (queue.next_seq, queue.own) = (page.next_seq, Vec::new());
+        queue.is_behind &= page.is_full;
+        queue.credit_entries -= entries.len() as i64;
+        queue.credit_bytes -= bytes as i64;
+        let mut skipped = [&own[..], &page.skipped].concat();
+        skipped.sort_unstable_by_key(|range| range.first);
+        let entries = v1::Entries {
+            incarnation: queue.incarnation,
+            entries,
+            skipped,
+            own,
+        };
+        self.push(push::Push::Entries(entries));
+        Ok(page.is_full)
+    }
+
+    /// As [`Attachment::push_entries`], for receipts.
+    pub(super) fn push_receipts(
+        &mut self,
+        reader: &Reader<'_>,
+        user: &UserId,
+    ) -> Result<bool, storage::Error> {
+        let Some(after) = self.receipts_after else {
+            return Ok(false);
+        };
+        let max = PAGE_RECEIPTS.min(usize::try_from(self.credit_notices).unwrap_or(0));
+        if max == 0 {
+            return Ok(false);
+        }
+        let page = reader.receipts(user.as_str(), after, max, PAGE_BYTES)?;
+        let last = page.receipts.last().map(|receipt| receipt.revision);
+        let reached = last.unwrap_or(page.missed_up_to);
+        if reached <= after {
+            return Ok(false);
+        }
+        self.receipts_after = Some(reached);
+        self.credit_notices -= notices(&page);
+        self.push(push::Push::Receipts(page));
+        Ok(true)
+    }
+
+    /// Passes a signal on, if the session has room for it.
+    pub(super) fn push_signal(&mut self, signal: &SignalRequest) -> bool {
+        let has_room = !self.is_watch() && self.credit_notices > 0;
+        if has_room {
+            self.credit_notices -= 1;
+            self.push(push::Push::Signal(Box::new(signal.clone())));
+        }
+        has_room
+    }
+
+    fn push(&self, push: push::Push) {
+        // Sending fails if the link is closed. `link_closed` then removes the attachment.
+        drop(self.pushes.send(Push {
+            attachment: self.number,
+            push: Some(push),
+        }));
+    }
+}
+
+/// The entries as a session gets them. Records how long they have waited.
+fn sent_now(entries: Vec<(u64, Entry)>, now_ms: u64) -> Vec<v1::Entry> {
+    let latency = metrics::DELIVERY_LATENCY.handle();
+    let entries = entries.into_iter().map(|(seq, entry)| {
+        latency.record(now_ms.saturating_sub(entry.accepted_ms) as f64 / 1_000.0);
+        let envelope = entry.envelope;
+        v1::Entry { seq, envelope }
+    });
+    entries.collect()
+}
+
+/// The bytes that an entry uses in a session's window.
+#[must_use]
+pub fn body_bytes(entry: &v1::Entry) -> usize {
+    entry
+        .envelope
+        .as_ref()
+        .map_or(0, |envelope| envelope.body.len())
+}
+
+/// The credit for notices that a push of receipts uses.
+fn notices(receipts: &v1::Receipts) -> i64 {
+    receipts.receipts.len().max(1) as i64
+}
+
+pub(super) fn refusal(code: Code, message: &str, retryable: bool) -> v1::Error {
+    v1::Error {
+        code: code.into(),
+        message: message.to_owned(),
+        retryable,
+        ..v1::Error::default()
+    }
+}

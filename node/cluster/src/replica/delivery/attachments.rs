@@ -1,0 +1,208 @@
+//! The attachments at this leader. They are also the only record of which devices are online.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+use roost_base::limits;
+use roost_base::types::{DeviceId, UserId};
+use roost_proto::peer::Grant;
+use roost_proto::v1::{self, Code};
+
+use super::attachment::{Attachment, refusal};
+use crate::peer::LinkId;
+
+/// Attachments by user, and by their number on a link.
+#[derive(Default)]
+pub(super) struct Attachments {
+    /// Set when the replica has stopped, so that nothing more would be pushed.
+    closed: bool,
+    users: BTreeMap<UserId, Vec<Attachment>>,
+    /// Which user an attachment number on a link belongs to.
+    numbers: BTreeMap<(LinkId, u64), UserId>,
+    /// Users with something to push; a subset of `users`.
+    woken: BTreeSet<UserId>,
+    watches: usize,
+    /// Devices whose attachments have ended since the last [`Attachments::take_left`].
+    left: BTreeSet<(UserId, DeviceId)>,
+}
+
+impl Attachments {
+    /// Adds an attachment and ends an older attachment of the same device.
+    ///
+    /// # Errors
+    /// `DISPLACED` if the device has a newer attachment, `OVERLOADED` if there is no room, `UNAVAILABLE` once closed.
+    pub(super) fn add(
+        &mut self,
+        user: UserId,
+        attached: Attachment,
+        max: usize,
+    ) -> Result<(), v1::Error> {
+        if self.closed {
+            return Err(refusal(Code::Unavailable, "the replica has stopped", true));
+        }
+        let rivals = || {
+            let same_user = self.users.get(&user).into_iter().flatten();
+            same_user.filter(|other| attached.excludes(other))
+        };
+        if rivals().any(|other| other.rank > attached.rank) {
+            return Err(displaced());
+        }
+        if !self.has_room(&user, &attached, max) {
+            return Err(refusal(
+                Code::Overloaded,
+                "too many sessions are attached at this shard, or too many of this user",
+                true,
+            ));
+        }
+        for other in self.take(&user, |other| attached.excludes(other)) {
+            // If the same session attaches again over another link, its old attachment ends without an error: the session
+            // is not over.
+            let why = (other.rank != attached.rank).then(displaced);
+            other.end(why, None);
+        }
+        self.numbers
+            .insert((attached.link, attached.number), user.clone());
+        self.watches += usize::from(attached.is_watch());
+        // Most users have one device. A vector that grows by itself would start with room for four.
+        let of_user = self.users.entry(user.clone());
+        of_user
+            .or_insert_with(|| Vec::with_capacity(1))
+            .push(attached);
+        self.woken.insert(user);
+        Ok(())
+    }
+
+    /// Whether there is room for one more attachment. The one attachment of a device that receives its queue only needs a
+    /// free place. Watches are unlimited in number per device, so a user's watches may take at most as many places as
+    /// they leave free.
+    fn has_room(&self, user: &UserId, attached: &Attachment, max: usize) -> bool {
+        let of_user = || self.users.get(user).into_iter().flatten();
+        let replaced = of_user().filter(|other| attached.excludes(other)).count();
+        let bound = limits::Bound {
+            max: max as u64,
+            taken: (self.numbers.len() - replaced) as u64,
+        };
+        let held = if attached.is_watch() {
+            of_user().filter(|other| other.is_watch()).count()
+        } else {
+            0
+        };
+        bound.has_room(1) && bound.allows(held as u64, 1)
+    }
+
+    /// The attachments of a user.
+    pub(super) fn of(&mut self, user: &UserId) -> impl Iterator<Item = &mut Attachment> {
+        self.users.get_mut(user).into_iter().flatten()
+    }
+
+    /// A page of the attached devices, in order, of at most `users_max` users after `after`.
+    pub(super) fn page(&self, after: Option<&UserId>, users_max: usize) -> Vec<(UserId, DeviceId)> {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let users = self.users.range::<UserId, _>((from, Bound::Unbounded));
+        let devices = users.take(users_max).flat_map(|(user, attached)| {
+            let devices = attached.iter().map(|attached| attached.device);
+            devices.map(|device| (user.clone(), device))
+        });
+        devices.collect()
+    }
+
+    /// Removes and returns the matching attachments of a user.
+    pub(super) fn take(
+        &mut self,
+        user: &UserId,
+        matches: impl Fn(&Attachment) -> bool,
+    ) -> Vec<Attachment> {
+        let Some(attached) = self.users.get_mut(user) else {
+            return Vec::new();
+        };
+        let taken: Vec<_> = attached
+            .extract_if(.., |attached| matches(attached))
+            .collect();
+        if attached.is_empty() {
+            self.users.remove(user);
+            self.woken.remove(user);
+        }
+        for attached in &taken {
+            self.numbers.remove(&(attached.link, attached.number));
+            if attached.is_watch() {
+                self.watches -= 1
+            } else {
+                self.left.insert((user.clone(), attached.device));
+            }
+        }
+        taken
+    }
+
+    /// The devices whose attachments have ended. Some may be attached again.
+    pub(super) fn take_left(&mut self) -> BTreeSet<(UserId, DeviceId)> {
+        std::mem::take(&mut self.left)
+    }
+
+    /// Removes and returns all attachments.
+    pub(super) fn take_all(&mut self) -> Vec<Attachment> {
+        self.numbers.clear();
+        self.woken.clear();
+        self.left.clear();
+        self.watches = 0;
+        std::mem::take(&mut self.users)
+            .into_values()
+            .flatten()
+            .collect()
+    }
+
+    pub(super) fn remove(&mut self, link: LinkId, number: u64) {
+        if let Some(user) = self.numbers.get(&(link, number)).cloned() {
+            self.take(&user, |attached| attached.is(link, number));
+        }
+    }
+
+    pub(super) fn remove_link(&mut self, link: LinkId) {
+        let of_link = self.numbers.range((link, 0)..=(link, u64::MAX));
+        let users: BTreeSet<UserId> = of_link.map(|(_, user)| user.clone()).collect();
+        for user in users {
+            self.take(&user, |attached| attached.link == link);
+        }
+    }
+
+    /// Adds credit to an attachment; false if the attachment does not exist (any more).
+    pub(super) fn grant(&mut self, link: LinkId, grant: &Grant) -> bool {
+        let Some(user) = self.numbers.get(&(link, grant.attachment)).cloned() else {
+            return false;
+        };
+        for attached in self.of(&user) {
+            if attached.is(link, grant.attachment) {
+                attached.grant(grant);
+            }
+        }
+        self.woken.insert(user);
+        true
+    }
+
+    /// Marks a user for delivery; false if no session of the user receives pushes, or if the user is already marked.
+    pub(super) fn wake(&mut self, user: &UserId) -> bool {
+        let mut attached = self.users.get(user).into_iter().flatten();
+        attached.any(Attachment::is_pushed_to) && self.woken.insert(user.clone())
+    }
+
+    pub(super) fn next_woken(&mut self) -> Option<UserId> {
+        self.woken.pop_first()
+    }
+
+    /// Refuses all new attachments from now on.
+    pub(super) fn close(&mut self) {
+        self.closed = true;
+    }
+
+    /// The number of device attachments and the number of watches.
+    pub(super) fn counts(&self) -> (usize, usize) {
+        (self.numbers.len() - self.watches, self.watches)
+    }
+}
+
+fn displaced() -> v1::Error {
+    refusal(
+        Code::Displaced,
+        "a newer session of this device is attached",
+        false,
+    )
+}

@@ -1,0 +1,268 @@
+//! Delivery at a shard's leader: pushes entries and receipts to the attached sessions, as far as their credit allows.
+//!
+//! Everything is read from the applied state, and nothing is read for a session beyond the credit that it granted. A slow
+//! session therefore costs no memory, only rows that are stored anyway. The list of attachments ([`attachments`]) is soft
+//! state: a new leader starts without attachments, and each session attaches again from its current position.
+
+mod attachment;
+mod attachments;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+pub use attachment::body_bytes;
+use attachment::{Attachment, refusal};
+use attachments::Attachments;
+use parking_lot::Mutex;
+use roost_base::metrics;
+use roost_base::types::{DeviceId, NodeId, ReplicaId, ShardId, UserId};
+use roost_proto::peer::{AttachRequest, Grant, SignalRequest};
+use roost_proto::v1::{self, Code, Epoch};
+use roost_state::storage;
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use super::clock::ShardClock;
+use crate::peer::{LinkId, LinkPushes};
+use crate::raft::RaftGroup;
+
+/// Why a device may have no session any more.
+pub(super) fn end_of_device(reason: Code) -> v1::Error {
+    let message = match reason {
+        Code::RegisteredElsewhere => "the phone number was registered on another device",
+        Code::Suspended => "the account is suspended",
+        _ => "the device was removed",
+    };
+    refusal(reason, message, false)
+}
+
+/// Where an attachment's pushes go.
+pub struct Target {
+    /// The link that the attach request came over.
+    pub link: LinkId,
+    /// The channel for pushes on that link.
+    pub pushes: LinkPushes,
+}
+
+/// All attachments of one shard at this node.
+pub struct Delivery {
+    shard: ShardId,
+    group: Arc<RaftGroup>,
+    clock: Arc<ShardClock>,
+    attachments_max: usize,
+    /// Damage that a read has found. The replica's supervisor checks it.
+    damage: Arc<Mutex<Option<String>>>,
+    table: Mutex<Attachments>,
+    epoch: Mutex<Epoch>,
+    woken: Notify,
+}
+
+impl Delivery {
+    /// Starts the task that pushes; it ends with `stop`.
+    pub fn start(
+        shard: ShardId,
+        group: Arc<RaftGroup>,
+        clock: Arc<ShardClock>,
+        attachments_max: usize,
+        damage: Arc<Mutex<Option<String>>>,
+        stop: CancellationToken,
+    ) -> Arc<Self> {
+        let delivery = Arc::new(Self {
+            shard,
+            group,
+            clock,
+            attachments_max,
+            damage,
+            table: Mutex::default(),
+            epoch: Mutex::default(),
+            woken: Notify::new(),
+        });
+        let task = Arc::clone(&delivery);
+        tokio::spawn(async move { stop.run_until_cancelled(task.run()).await });
+        delivery
+    }
+
+    /// Draws the epoch of a new session. It is higher than all epochs drawn before, here or by an earlier leader. The
+    /// caller must have confirmed by a quorum, after the session's request arrived, that `replica` leads in `term`.
+    pub fn draw_epoch(&self, term: u64, replica: ReplicaId) -> Epoch {
+        /// Epochs per millisecond of shard time.
+        const FOR_EACH_MS: u64 = 1_024;
+        // A restarted leader may continue its term. It has forgotten the epochs that it drew, but shard time never goes
+        // back.
+        let counter = self.clock.now_ms().saturating_mul(FOR_EACH_MS);
+        let mut last = self.epoch.lock();
+        *last = Epoch {
+            term: last.term.max(term),
+            replica: replica.0,
+            counter: counter.max(last.counter + 1),
+        };
+        *last
+    }
+
+    /// Registers an attachment or watch. The caller has checked leadership, device and cursor by a confirmed read. Only
+    /// receipts after the revision `receipts_after` are pushed.
+    ///
+    /// # Errors
+    /// `DISPLACED` if the device has a newer attachment, `OVERLOADED` at the bound, `UNAVAILABLE` once closed.
+    pub fn attach(
+        &self,
+        user: UserId,
+        request: &AttachRequest,
+        receipts_after: u64,
+        target: Target,
+    ) -> Result<(), v1::Error> {
+        let attached = Attachment::new(request, receipts_after, target);
+        let mut table = self.table.lock();
+        table.add(user, attached, self.attachments_max)?;
+        self.measure(&table);
+        drop(table);
+        self.woken.notify_one();
+        Ok(())
+    }
+
+    /// Adds room to a session's window.
+    pub fn grant(&self, link: LinkId, grant: &Grant) {
+        let granted = self.table.lock().grant(link, grant);
+        if granted {
+            self.woken.notify_one();
+        }
+    }
+
+    /// Removes the attachment of a session that has ended.
+    pub fn detach(&self, link: LinkId, number: u64) {
+        let mut table = self.table.lock();
+        table.remove(link, number);
+        self.measure(&table);
+    }
+
+    /// Removes all attachments that came over a closed link.
+    pub fn link_closed(&self, link: LinkId) {
+        let mut table = self.table.lock();
+        table.remove_link(link);
+        self.measure(&table);
+    }
+
+    /// Wakes the delivery to these users: their queues or receipts have changed.
+    pub fn wake<'u>(&self, users: impl Iterator<Item = &'u UserId>) {
+        let mut table = self.table.lock();
+        let mut woken = false;
+        for user in users {
+            woken |= table.wake(user);
+        }
+        drop(table);
+        if woken {
+            self.woken.notify_one();
+        }
+    }
+
+    /// Ends the sessions of a device that was removed or replaced, or whose account is suspended.
+    pub fn end_device(&self, user: &UserId, device: DeviceId, reason: Code) {
+        let mut table = self.table.lock();
+        for attached in table.take(user, |attached| attached.device == device) {
+            attached.end(Some(end_of_device(reason)), None);
+        }
+        self.measure(&table);
+    }
+
+    /// Ends the attachments of a user without an error. The sessions attach again, and learn whether the user has several
+    /// devices.
+    pub fn attach_again(&self, user: &UserId) {
+        let mut table = self.table.lock();
+        for attached in table.take(user, |_| true) {
+            attached.end(None, None);
+        }
+        self.measure(&table);
+    }
+
+    /// Whether a device has a session that receives its queue.
+    pub fn is_attached(&self, user: &UserId, device: DeviceId) -> bool {
+        let mut table = self.table.lock();
+        let mut attached = table.of(user);
+        attached.any(|attached| attached.device == device && !attached.is_watch())
+    }
+
+    /// The devices whose sessions have ended since the last call. Some may be attached again.
+    pub fn take_left(&self) -> BTreeSet<(UserId, DeviceId)> {
+        self.table.lock().take_left()
+    }
+
+    /// Passes a signal to the sessions that receive the user's queue, or only to the one of `device`. Sessions that are too slow do
+    /// not get it. Returns how many get it.
+    pub fn signal(&self, user: &UserId, device: Option<DeviceId>, signal: &SignalRequest) -> u32 {
+        let mut table = self.table.lock();
+        let devices = table.of(user);
+        let devices = devices.filter(|attached| device.is_none_or(|id| attached.device == id));
+        devices
+            .map(|attached| u32::from(attached.push_signal(signal)))
+            .sum()
+    }
+
+    /// A page of the attached devices, in order, of at most `users_max` users after `after`.
+    pub fn attached(&self, after: Option<&UserId>, users_max: usize) -> Vec<(UserId, DeviceId)> {
+        self.table.lock().page(after, users_max)
+    }
+
+    /// Ends all attachments, because leadership was lost. The sessions attach again, at `leader` if it is known.
+    pub fn end_all(&self, leader: Option<NodeId>) {
+        let mut table = self.table.lock();
+        for attached in table.take_all() {
+            attached.end(None, leader);
+        }
+        self.measure(&table);
+    }
+
+    /// Ends all attachments and refuses new ones, including those whose request is already on its way.
+    pub fn close(&self) {
+        self.table.lock().close();
+        self.end_all(None);
+    }
+
+    async fn run(&self) {
+        loop {
+            self.woken.notified().await;
+            // One user at a time, so that the table is never locked for long.
+            let mut next = self.next_woken();
+            while let Some(user) = next {
+                if let Err(error) = self.pump(&user) {
+                    // The sessions retry, and find the shard's next leader once this replica has stopped.
+                    tracing::error!(shard = %self.shard, %error, "cannot read a queue for delivery");
+                    self.damage.lock().get_or_insert_with(|| error.to_string());
+                    self.end_all(None);
+                }
+                next = self.next_woken();
+                if next.is_some() {
+                    tokio::task::yield_now().await;
+                }
+            }
+        }
+    }
+
+    fn next_woken(&self) -> Option<UserId> {
+        self.table.lock().next_woken()
+    }
+
+    /// Pushes one page to each attachment of a user.
+    fn pump(&self, user: &UserId) -> Result<(), storage::Error> {
+        let view = self.group.view();
+        let reader = super::reader(&view);
+        let mut table = self.table.lock();
+        let mut more = false;
+        for attached in table.of(user) {
+            more |= attached.push_entries(&reader, &self.clock, user)?;
+            more |= attached.push_receipts(&reader, user)?;
+        }
+        if more {
+            table.wake(user);
+        }
+        Ok(())
+    }
+
+    fn measure(&self, table: &Attachments) {
+        let (attachments, watches) = table.counts();
+        metrics::WATCHES.of(self.shard).set(watches as f64);
+        metrics::ATTACHMENTS.of(self.shard).set(attachments as f64);
+    }
+}
+
+#[cfg(test)]
+mod tests;

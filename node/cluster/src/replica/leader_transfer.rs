@@ -1,0 +1,75 @@
+//! Hands leadership to another replica: pause proposals, wait until the target has caught up, start an election there.
+//!
+//! The pause is necessary: the target's log must be as long as the leader's when the target asks for votes.
+
+use std::time::Duration;
+
+use roost_base::types::{NodeId, ReplicaId};
+use roost_proto::peer::{HandOver, Request, request, response};
+
+use super::{Error, Replica};
+use crate::peer::{Lane, Peers};
+use crate::raft::Role;
+
+impl Replica {
+    /// Whether another replica can take over soon: it has a vote, has answered lately, and lacks few entries.
+    #[must_use]
+    pub fn can_hand_over_to(&self, target: ReplicaId) -> bool {
+        let state = self.group.state().now();
+        state.voters.contains(&target) && state.nearly_caught_up(target) && self.group.hears(target)
+    }
+
+    /// Hands leadership to another voter of the shard. Returns once another replica leads.
+    ///
+    /// # Errors
+    /// [`Error::Unknown`] if the target cannot take over (proposals are not paused then), or did not do so in time. This
+    /// replica then continues to lead, or follows the elected leader.
+    pub async fn hand_over(
+        &self,
+        peers: &dyn Peers,
+        node: NodeId,
+        target: ReplicaId,
+    ) -> Result<(), Error> {
+        if self.group.lead().borrow().role != Role::Leader {
+            return Ok(());
+        }
+        // Do not pause proposals for nothing.
+        if !self.can_hand_over_to(target) {
+            return Err(Error::Unknown);
+        }
+        // This pause is the only effect that clients notice.
+        let pause_max = self.group.hand_over_max();
+        self.proposer.set_paused(true);
+        let handing = self.hand_over_paused(peers, node, target, pause_max);
+        let handed = tokio::time::timeout(pause_max, handing).await;
+        self.proposer.set_paused(false);
+        handed.unwrap_or(Err(Error::Unknown))
+    }
+
+    async fn hand_over_paused(
+        &self,
+        peers: &dyn Peers,
+        node: NodeId,
+        target: ReplicaId,
+        pause_max: Duration,
+    ) -> Result<(), Error> {
+        if !self.group.caught_up(target).await {
+            return Ok(());
+        }
+        let request = Request {
+            request: Some(request::Request::HandOver(HandOver { replica: target.0 })),
+        };
+        let answer = peers
+            .call(node, Lane::Control, pause_max, request)
+            .await
+            .map_err(|_| Error::Unknown)?;
+        if !matches!(answer.response, Some(response::Response::HandOver(_))) {
+            return Err(Error::Unknown);
+        }
+        let mut lead = self.group.lead();
+        let handed = lead.wait_for(|lead| lead.role != Role::Leader && lead.leader.is_some());
+        // An error means that the group was dropped. That cannot happen while this replica exists.
+        drop(handed.await);
+        Ok(())
+    }
+}

@@ -1,0 +1,512 @@
+//! The replicas of this node: proposing, confirmed reads, leadership and delivery.
+//!
+//! A [`Replica`] is this node's copy of one shard. [`Replicas`] holds all of them and answers the router and other nodes.
+//! This module sends no requests to other shards: the router does.
+
+#[cfg(test)]
+mod account_tests;
+mod backup_snapshot;
+pub mod clock;
+mod consistency_check;
+mod delivery;
+mod error;
+mod external_job;
+mod fair_share;
+#[cfg(test)]
+mod feature_level_tests;
+mod global_rate_limit;
+mod last_seen;
+mod leader_transfer;
+mod leadership;
+#[cfg(test)]
+mod leadership_tests;
+mod linger;
+mod maintenance;
+mod outbox_signals;
+pub mod proposal;
+mod proposer;
+mod push_scanner;
+mod read_barrier;
+mod readiness;
+mod reads;
+mod recovery;
+mod registry;
+mod status;
+mod timers;
+
+use std::sync::Arc;
+
+use backup_snapshot::Cuts;
+use clock::{ShardClock, Time, Vitals};
+use consistency_check::Checksums;
+use delivery::Delivery;
+pub use delivery::{Target, body_bytes};
+pub use error::Error;
+pub use external_job::{ExternalJob, JobQueues};
+use last_seen::Sightings;
+pub use linger::Linger;
+pub use outbox_signals::OutboxSignals;
+use parking_lot::Mutex;
+use proposer::Proposer;
+pub use proposer::{Bounds, Rules, RulesNow};
+use push_scanner::Sleepers;
+use read_barrier::Barrier;
+use reads::DeviceRecord;
+pub use registry::{Replicas, limits};
+use roost_base::admission::Reveals;
+use roost_base::auth::ClusterSecret;
+use roost_base::limits::KeyedRateLimiter;
+use roost_base::types::{NodeId, ReplicaId, ShardId, UserId};
+use roost_base::{admission, versions};
+use roost_proto::peer::{
+    AttachRequest, AttachResponse, MediaFound, NoAccount, ShardResponse, SignalResponse,
+    shard_request, shard_response,
+};
+use roost_proto::storage::{Outcome, Proposal, command};
+use roost_proto::v1::{self, Code};
+use roost_state::shard::read::{Reader, queries};
+use roost_state::shard::{Effects, read};
+use tokio::sync::{Notify, watch};
+use tokio_util::sync::CancellationToken;
+
+use crate::raft::{RaftGroup, Role, View};
+
+/// One shard's copy on this node.
+pub struct Replica {
+    shard: ShardId,
+    id: ReplicaId,
+    group: Arc<RaftGroup>,
+    proposer: Proposer,
+    barrier: Barrier,
+    delivery: Arc<Delivery>,
+    clock: Arc<ShardClock>,
+    /// From this node's settings. Only the leader's value has an effect.
+    dedup_window_ms: u64,
+    outbox: Arc<OutboxSignals>,
+    /// Wakes the chores when entries wait for deletion.
+    trims: Notify,
+    /// Wakes the work on the timetable when an external job was added, or a device needs a wake-up.
+    has_external_job: Notify,
+    external_jobs: JobQueues,
+    sightings: Sightings,
+    sleepers: Sleepers,
+    /// What users and networks have taken of the limits that hold on all nodes together.
+    spent: KeyedRateLimiter<(u64, u32)>,
+    secret: ClusterSecret,
+    disk_low: Arc<dyn Fn() -> bool + Send + Sync>,
+    vitals: Arc<Vitals>,
+    disk_hangs: watch::Receiver<bool>,
+    /// See [`Replica::leader`].
+    leader: watch::Sender<Option<NodeId>>,
+    rules: RulesNow,
+    cuts: Cuts,
+    checksums: Checksums,
+    damage: Arc<Mutex<Option<String>>>,
+    stop: CancellationToken,
+}
+
+/// What a replica is built from.
+pub struct Parts {
+    /// The shard that the replica belongs to.
+    pub shard: ShardId,
+    /// The open Raft group.
+    pub group: Arc<RaftGroup>,
+    /// The secret of the cluster.
+    pub secret: ClusterSecret,
+    /// Shard time.
+    pub clock: Arc<ShardClock>,
+    /// What the leader passes to the state machine with every batch.
+    pub rules: RulesNow,
+    /// Bounds of the proposer.
+    pub bounds: Bounds,
+    /// Most attachments and watches of the shard, together.
+    pub attachments_max: usize,
+    /// Wakes the outbox pump.
+    pub outbox: Arc<OutboxSignals>,
+    /// Takes the jobs that need the world outside the cluster.
+    pub external_jobs: JobQueues,
+    /// Whether this node's disk is below its reserve.
+    pub disk_low: Arc<dyn Fn() -> bool + Send + Sync>,
+    /// What is known of the clocks and disks of the other nodes.
+    pub vitals: Arc<Vitals>,
+    /// Whether a sync of this node's store takes longer than [`Timing::sync_max`](crate::raft::Timing::sync_max).
+    pub disk_hangs: watch::Receiver<bool>,
+}
+
+impl Replica {
+    /// Starts the replica's tasks.
+    #[must_use]
+    pub fn start(id: ReplicaId, parts: Parts) -> Arc<Self> {
+        let stop = CancellationToken::new();
+        let group = parts.group;
+        let proposer = Proposer::start(
+            parts.shard,
+            Arc::clone(&group),
+            Arc::clone(&parts.clock),
+            Arc::clone(&parts.rules),
+            parts.bounds,
+            stop.clone(),
+        );
+        let damage = Arc::new(Mutex::new(None));
+        let replica = Arc::new(Self {
+            shard: parts.shard,
+            id,
+            proposer,
+            barrier: Barrier::start(parts.shard, Arc::clone(&group), stop.clone()),
+            delivery: Delivery::start(
+                parts.shard,
+                Arc::clone(&group),
+                Arc::clone(&parts.clock),
+                parts.attachments_max,
+                Arc::clone(&damage),
+                stop.clone(),
+            ),
+            group,
+            clock: parts.clock,
+            dedup_window_ms: (parts.rules)().limits.dedup_window_ms,
+            outbox: parts.outbox,
+            trims: Notify::new(),
+            has_external_job: Notify::new(),
+            external_jobs: parts.external_jobs,
+            sightings: Sightings::default(),
+            sleepers: Sleepers::default(),
+            spent: KeyedRateLimiter::default(),
+            secret: parts.secret,
+            damage,
+            disk_low: parts.disk_low,
+            vitals: parts.vitals,
+            disk_hangs: parts.disk_hangs,
+            leader: watch::Sender::default(),
+            rules: parts.rules,
+            cuts: Cuts::default(),
+            checksums: Checksums::default(),
+            stop,
+        });
+        let leadership = Arc::clone(&replica);
+        tokio::spawn(async move {
+            leadership
+                .stop
+                .run_until_cancelled(leadership.follow_leadership())
+                .await
+        });
+        let chores = Arc::clone(&replica);
+        tokio::spawn(async move {
+            chores
+                .stop
+                .run_until_cancelled(maintenance::run(&chores))
+                .await
+        });
+        let jobs = Arc::clone(&replica);
+        tokio::spawn(async move { jobs.stop.run_until_cancelled(timers::run(&jobs)).await });
+        replica
+    }
+
+    /// The shard that the replica belongs to.
+    #[must_use]
+    pub fn shard(&self) -> ShardId {
+        self.shard
+    }
+
+    /// The replica's id.
+    #[must_use]
+    pub fn id(&self) -> ReplicaId {
+        self.id
+    }
+
+    /// The replica's Raft group.
+    #[must_use]
+    pub fn group(&self) -> &Arc<RaftGroup> {
+        &self.group
+    }
+
+    /// The current time. It is valid only at the leader.
+    #[must_use]
+    pub fn time(&self) -> Time {
+        self.clock.now()
+    }
+
+    /// The state applied so far. Only a leader may show it to clients, and only after a confirmed read.
+    #[must_use]
+    pub fn view(&self) -> View {
+        self.group.view()
+    }
+
+    /// Answers a request for the shard's leader.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn handle(&self, request: shard_request::Request) -> Result<ShardResponse, Error> {
+        self.unless_disk_hangs(self.answer(request)).await
+    }
+
+    async fn answer(&self, request: shard_request::Request) -> Result<ShardResponse, Error> {
+        let revealed = match admission::query(&request).reveals {
+            Reveals::Account(user) => Some(user.to_owned()),
+            Reveals::Nothing | Reveals::Accounts(_) => None,
+        };
+        let mut response = match request {
+            shard_request::Request::Propose(proposal) => {
+                proposal::check(&proposal)?;
+                shard_response::Response::Outcome(self.propose_encoded(proposal).await?)
+            }
+            shard_request::Request::Authenticate(request) => {
+                shard_response::Response::Authenticated(self.authenticate(&request).await?)
+            }
+            shard_request::Request::ListUsers(request) => shard_response::Response::Users(
+                self.read(|rows| queries::users(rows, &request)).await?,
+            ),
+            shard_request::Request::ReadCluster(request) => shard_response::Response::Cluster(
+                Box::new(self.read_cluster(request.known_epoch).await?),
+            ),
+            shard_request::Request::ReadAccount(request) => shard_response::Response::Account(
+                self.read(|rows| queries::account(rows, &request.user))
+                    .await?,
+            ),
+            shard_request::Request::ExportUser(request) => shard_response::Response::Export(
+                self.read(|rows| Ok(read::export(rows, &request)?)).await?,
+            ),
+            shard_request::Request::ReadContacts(request) => {
+                shard_response::Response::Contacts(self.read_contacts(&request).await?)
+            }
+            shard_request::Request::ReadProfile(request) => shard_response::Response::Profile(
+                self.read(|rows| queries::profile(rows, &request)).await?,
+            ),
+            shard_request::Request::FindUsers(request) => shard_response::Response::FoundUsers(
+                self.read(|rows| queries::found_users(rows, request))
+                    .await?,
+            ),
+            shard_request::Request::ReadPublished(request) => shard_response::Response::Published(
+                self.read(|rows| queries::published(rows, &request)).await?,
+            ),
+            shard_request::Request::ReadGroup(request) => shard_response::Response::Group(
+                self.read(|rows| queries::group(rows, &request)).await?,
+            ),
+            shard_request::Request::ReadGroupTicks(request) => {
+                shard_response::Response::GroupTicks(
+                    self.read(|rows| queries::ticks(rows, &request)).await?,
+                )
+            }
+            shard_request::Request::ReadGroups(request) => shard_response::Response::Groups(
+                self.read(|rows| queries::groups(rows, &request.user))
+                    .await?,
+            ),
+            shard_request::Request::ReadMedia(request) => {
+                let media = self.read(|rows| queries::media(rows, &request)).await?;
+                shard_response::Response::Media(MediaFound {
+                    media,
+                    ids: Vec::new(),
+                })
+            }
+            shard_request::Request::FindMedia(request) => {
+                let ids = self.find_media(request.ids).await?;
+                shard_response::Response::Media(MediaFound { media: None, ids })
+            }
+            shard_request::Request::ReadMajority(request) => {
+                shard_response::Response::Majority(self.read_majority(&request.without).await?)
+            }
+            shard_request::Request::ReadLogPosition(_) => {
+                shard_response::Response::LogPosition(self.read_log_position().await?)
+            }
+            shard_request::Request::Spend(request) => {
+                shard_response::Response::Spent(self.spend(&request)?)
+            }
+            shard_request::Request::ReadLookups(request) => {
+                shard_response::Response::Lookups(self.read_lookups(request)?)
+            }
+            shard_request::Request::Cut(step) => {
+                shard_response::Response::Cut(self.cut(step).await?)
+            }
+            shard_request::Request::Signal(request) => {
+                let devices = self.signal(*request)?;
+                shard_response::Response::Signal(SignalResponse { devices })
+            }
+        };
+        if let Some(user) = revealed
+            && !self.has_account(&user)?
+        {
+            response = shard_response::Response::NoAccount(NoAccount {});
+        }
+        Ok(ShardResponse {
+            response: Some(response),
+        })
+    }
+
+    /// Proposes a command and waits until it is applied here.
+    ///
+    /// # Errors
+    /// [`Error::DiskLow`] for new messages below the disk reserve; see [`Error`].
+    pub async fn propose(&self, command: command::Command) -> Result<Outcome, Error> {
+        let proposal = proposal::encode(command);
+        proposal::check_level(&proposal, (self.rules)().level).map_err(Error::Internal)?;
+        self.propose_encoded(proposal).await
+    }
+
+    /// As [`Replica::propose`], for an encoded command.
+    ///
+    /// # Errors
+    /// As [`Replica::propose`].
+    pub async fn propose_encoded(&self, proposal: Proposal) -> Result<Outcome, Error> {
+        if proposal.sends {
+            self.takes_messages()?;
+        }
+        // At the start of a cluster, the first commands would otherwise be dated 1970.
+        if proposal.needs_time {
+            self.wait_for_time()?;
+        }
+        if !versions::understands(proposal.feature_level) {
+            let why = "this node's program is too old for the command";
+            return Err(Error::Internal(why.to_owned()));
+        }
+        self.proposer.propose(proposal).await
+    }
+
+    /// Attaches a session; see [`Delivery::attach`].
+    ///
+    /// # Errors
+    /// See [`Error`]. A refusal is in the response.
+    pub async fn attach(
+        &self,
+        request: AttachRequest,
+        target: Target,
+    ) -> Result<AttachResponse, Error> {
+        self.unless_disk_hangs(self.barrier.confirm()).await?;
+        if !self.serves() {
+            return Err(Error::NotLeader { leader: None });
+        }
+        let user =
+            UserId::parse(&request.user).map_err(|error| Error::Internal(error.to_string()))?;
+        let (row, device) = match self.device(&request.user, request.device)? {
+            DeviceRecord::Known(row, device) => (row, device),
+            record => return Ok(refused(record.refusal())),
+        };
+        let mut request = request;
+        if let Some(cursor) = &mut request.cursor {
+            if cursor.incarnation != row.incarnation || cursor.seq >= row.next_seq {
+                return Ok(refused(refusal(
+                    Code::BadCursor,
+                    "the cursor does not belong to this queue; connect again without a cursor",
+                )));
+            }
+            cursor.seq = cursor.seq.max(device.cursor_seq);
+        }
+        let newest = row.next_revision.saturating_sub(1);
+        let receipts_after = match (request.receipts_after, request.cursor) {
+            (Some(after), _) => after.min(newest),
+            (None, Some(_)) => device.receipt_revision,
+            (None, None) => newest,
+        };
+        let link = target.link;
+        let attached = self.delivery.attach(user, &request, receipts_after, target);
+        // Check again: leadership may have ended, or the user's devices may have changed, just before the attachment was
+        // registered.
+        if !self.serves() {
+            self.delivery.detach(link, request.attachment);
+            return Err(Error::NotLeader { leader: None });
+        }
+        let row = match self.device(&request.user, request.device)? {
+            DeviceRecord::Known(row, _) => row,
+            record => {
+                self.delivery.detach(link, request.attachment);
+                return Ok(refused(record.refusal()));
+            }
+        };
+        Ok(AttachResponse {
+            error: attached.err(),
+            cursor: request.cursor,
+            receipts_after,
+            has_other_devices: row.devices.len() > 1,
+            is_restricted: self.is_restricted(&request.user)?,
+        })
+    }
+
+    /// The attachments of this shard.
+    #[must_use]
+    pub fn delivery(&self) -> &Delivery {
+        &self.delivery
+    }
+
+    /// Performs the side effects of applied commands. A follower has no attachments and signals nothing: the next leader
+    /// finds the pending work in its rows.
+    pub fn perform(&self, effects: Effects) {
+        let told = effects.receipts.iter().map(|(user, _)| user);
+        self.delivery.wake(effects.woken.iter().chain(told));
+        for (user, device, reason) in &effects.ended {
+            self.delivery.end_device(user, *device, *reason);
+        }
+        for user in &effects.attach_again {
+            self.delivery.attach_again(user);
+        }
+        if self.group.lead().borrow().role == Role::Leader {
+            if !effects.trims.is_empty() {
+                self.trims.notify_one();
+            }
+            let is_away = |(user, device): &(UserId, _)| !self.delivery.is_attached(user, *device);
+            let asleep: Vec<_> = effects
+                .asleep
+                .iter()
+                .filter(|device| is_away(device))
+                .collect();
+            if effects.has_external_job || !asleep.is_empty() {
+                self.sleepers.add(asleep.into_iter().cloned());
+                self.has_external_job.notify_one();
+            }
+            status::count(&effects);
+            for destination in effects.outbox {
+                self.outbox.raise(self.shard, destination);
+            }
+        }
+    }
+
+    /// Converts the error of a read outside apply. Damage is recorded, and the supervisor then takes the replica out of
+    /// service.
+    pub fn read_failed(&self, error: roost_state::storage::Error) -> Error {
+        if matches!(error, roost_state::storage::Error::Corrupt { .. }) {
+            self.damage.lock().get_or_insert_with(|| error.to_string());
+        }
+        Error::Internal(error.to_string())
+    }
+
+    /// The damage that a read has found, if any.
+    #[must_use]
+    pub fn damage(&self) -> Option<String> {
+        self.damage.lock().clone()
+    }
+
+    /// Ends the attachments, then the replica's tasks, then its group.
+    pub async fn stop(&self) {
+        self.delivery.close();
+        self.stop.cancel();
+        self.group.shutdown().await;
+    }
+}
+
+/// A reader for the rows of a view.
+#[must_use]
+pub fn reader(view: &View) -> Reader<'_> {
+    Reader::new(view.store().as_ref(), view.home())
+}
+
+fn refused(error: v1::Error) -> AttachResponse {
+    AttachResponse {
+        error: Some(error),
+        ..AttachResponse::default()
+    }
+}
+
+fn refusal(code: Code, message: &str) -> v1::Error {
+    v1::Error {
+        code: code.into(),
+        message: message.to_owned(),
+        ..v1::Error::default()
+    }
+}
+
+impl From<crate::raft::ReadError> for Error {
+    fn from(error: crate::raft::ReadError) -> Self {
+        match error {
+            crate::raft::ReadError::NotLeader { hint } => Self::NotLeader { leader: hint },
+            crate::raft::ReadError::NoQuorum => Self::NotLeader { leader: None },
+            crate::raft::ReadError::Stopped => Self::NoReplica,
+        }
+    }
+}

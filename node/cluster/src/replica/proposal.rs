@@ -1,0 +1,134 @@
+//! A command on its way to the leader. It is encoded once. What the leader must know about it is stored beside the
+//! encoded bytes.
+
+use prost::Message as _;
+use roost_base::admission;
+use roost_base::types::user_hash;
+use roost_proto::storage::{Command, Proposal, command};
+
+use super::error::Error;
+
+/// Encodes a command. Its leader proposes it without delay.
+#[must_use]
+pub fn encode(command: command::Command) -> Proposal {
+    let policy = admission::command(&command);
+    let proposal = Proposal {
+        feature_level: policy.level,
+        items: u32::try_from(policy.items).unwrap_or(u32::MAX).max(1),
+        sends: policy.adds_messages,
+        user: policy.payer.map_or(0, user_hash),
+        needs_time: policy.needs_time,
+        ..Proposal::default()
+    };
+    let command = Command {
+        command: Some(command),
+    };
+    let command = bytes::Bytes::from(command.encode_to_vec());
+    Proposal {
+        checksum: crc32c::crc32c(&command),
+        command,
+        ..proposal
+    }
+}
+
+/// Encodes a command whose answer may come late. Its leader may delay it for [`Linger::DELAY`](super::Linger::DELAY), so that it
+/// shares a log entry with others.
+///
+/// The commands come from sessions and shards on all nodes, so only the leader can gather them. At 1,000 messages a second this
+/// halves the number of log entries.
+#[must_use]
+pub fn encode_lingering(command: command::Command) -> Proposal {
+    Proposal {
+        may_wait: true,
+        ..encode(command)
+    }
+}
+
+/// Refuses, at its sender, a command in a format that not all replicas may understand yet.
+///
+/// # Errors
+/// The reason. It is a fault of the code that has made the command.
+pub fn check_level(proposal: &Proposal, active_level: u32) -> Result<(), String> {
+    match proposal.feature_level {
+        level if level <= active_level => Ok(()),
+        level => Err(format!(
+            "the command needs feature level {level}, which is not active yet"
+        )),
+    }
+}
+
+/// Refuses a command that was damaged in transit.
+pub(super) fn check(proposal: &Proposal) -> Result<(), Error> {
+    if proposal.checksum == crc32c::crc32c(&proposal.command) {
+        Ok(())
+    } else {
+        Err(Error::Internal(
+            "a command was damaged in transit and is refused; send it again".to_owned(),
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use roost_proto::storage::{Ack, Batch, EncodedBatch, Limits};
+
+    use super::*;
+    use crate::testing::{add, messages};
+
+    #[test]
+    fn a_batch_of_encoded_commands_is_a_batch() {
+        let commands = [add("bob"), messages("bob", 1..=3)];
+        let limits = Some(Limits {
+            chains_max: 7,
+            ..Limits::default()
+        });
+        let encoded = EncodedBatch {
+            time_ms: 5,
+            ahead_ms: 6,
+            limits,
+            commands: commands
+                .iter()
+                .map(|command| encode(command.clone()).command)
+                .collect(),
+            feature_level: 1,
+        };
+        let batch = Batch {
+            time_ms: 5,
+            ahead_ms: 6,
+            limits,
+            commands: commands
+                .map(|command| Command {
+                    command: Some(command),
+                })
+                .into(),
+            feature_level: 1,
+        };
+        assert_eq!(encoded.encode_to_vec(), batch.encode_to_vec());
+    }
+
+    #[test]
+    fn a_proposal_names_its_size_and_its_needs() {
+        let three = encode(messages("bob", 1..=3));
+        assert_eq!((three.items, three.sends, three.may_wait), (3, true, false));
+        assert!(encode(add("bob")).needs_time);
+        let ack = encode_lingering(command::Command::Ack(Ack::default()));
+        assert_eq!((ack.items, ack.sends, ack.may_wait), (1, false, true));
+    }
+
+    #[test]
+    fn a_damaged_command_is_refused() {
+        let sound = encode(messages("bob", 1..=3));
+        assert!(check(&sound).is_ok());
+        for bit in 0..sound.command.len() * 8 {
+            let mut damaged = sound.command.to_vec();
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            let damaged = Proposal {
+                command: damaged.into(),
+                ..sound.clone()
+            };
+            assert!(check(&damaged).is_err(), "bit {bit}");
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! Confirmed reads: a quorum confirms that this replica still leads. All reads that arrive during one confirmation share
+//! the next.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use roost_base::failpoints::Break;
+use roost_base::types::ShardId;
+use roost_base::{failpoints, metrics};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::error::Error;
+use crate::raft::RaftGroup;
+
+/// Most reads that may wait. Further reads are refused with a back-off.
+const WAITING_MAX: usize = 16 * 1024;
+
+/// Back-off for refused reads, milliseconds.
+const OVERLOAD_RETRY_MS: u64 = 50;
+
+/// Average time between two confirmations while reads keep arriving, for example when thousands of clients reconnect at
+/// once.
+const PACE: Duration = Duration::from_millis(20);
+/// After a pause, confirmations may run ahead of that pace by this much: a login is two reads in a row and must not be
+/// delayed.
+const AHEAD: Duration = PACE.saturating_mul(2);
+
+/// Confirms the reads of one shard.
+pub(super) struct Barrier {
+    waiting: mpsc::Sender<oneshot::Sender<Result<(), Error>>>,
+}
+
+impl Barrier {
+    /// Starts the task that confirms; it ends with `stop`.
+    pub(super) fn start(shard: ShardId, group: Arc<RaftGroup>, stop: CancellationToken) -> Self {
+        let (waiting, queue) = mpsc::channel(WAITING_MAX);
+        let fill = metrics::WAITING_READS.of(shard);
+        tokio::spawn(async move { stop.run_until_cancelled(run(group, queue, fill)).await });
+        Self { waiting }
+    }
+
+    /// Returns once a quorum has confirmed, after the start of this call, that this replica leads, and once everything
+    /// committed before is applied here.
+    ///
+    /// # Errors
+    /// [`Error::NotLeader`], [`Error::Overloaded`], [`Error::Stopping`].
+    pub(super) async fn confirm(&self) -> Result<(), Error> {
+        if failpoints::on(Break::StaleReads) {
+            return Ok(());
+        }
+        let (reply, answer) = oneshot::channel();
+        self.waiting.try_send(reply).map_err(|error| match error {
+            mpsc::error::TrySendError::Full(_) => Error::Overloaded {
+                retry_after_ms: OVERLOAD_RETRY_MS,
+            },
+            mpsc::error::TrySendError::Closed(_) => Error::Stopping,
+        })?;
+        answer.await.unwrap_or(Err(Error::Stopping))
+    }
+}
+
+async fn run(
+    group: Arc<RaftGroup>,
+    mut queue: mpsc::Receiver<oneshot::Sender<Result<(), Error>>>,
+    fill: ::metrics::Gauge,
+) {
+    let mut readers = Vec::new();
+    let mut due = Instant::now();
+    while queue.recv_many(&mut readers, WAITING_MAX).await > 0 {
+        // Reads that arrive during the confirmation are counted in the next round.
+        fill.set(readers.len() as f64);
+        let confirmed = group.confirm_read().await.map_err(Error::from);
+        for reader in readers.drain(..) {
+            // Sending fails if the caller has stopped waiting.
+            drop(reader.send(confirmed.clone()));
+        }
+        fill.set(queue.len() as f64);
+        due = due.max(Instant::now()) + PACE;
+        tokio::time::sleep_until(due - AHEAD).await;
+    }
+}

@@ -1,0 +1,261 @@
+//! Lets a shard whose majority is lost for good continue with the data of one replica.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, Shared, join_all};
+use roost_base::types::{NodeId, ReplicaId, ShardId};
+use roost_proto::peer::{ClockRequest, RecoverResponse, Request, StatusRequest, request, response};
+use roost_proto::storage::LocalReplica;
+use roost_state::meta::Recovering;
+use roost_state::shard::Leap;
+
+use super::{Error, Replicas};
+use crate::peer::Lane;
+use crate::raft::{self, State, Survivor};
+
+/// How long another node may take to answer. If it answers, its vote still counts.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+
+/// How long a caller waits for the end of a recovery, which copies the shard. Then it has to ask again.
+const ASK_AGAIN: Duration = Duration::from_secs(1);
+
+/// A recovery that is under way.
+pub(super) type Recovery = Shared<BoxFuture<'static, Result<ReplicaId, String>>>;
+
+/// State of a voter, as its node reports it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Presence {
+    /// The replica runs.
+    Open,
+    /// The node runs without the replica, which is lost or damaged.
+    Missing,
+    /// The node runs but does not report its replicas.
+    Unknown,
+    /// The node does not answer.
+    Silent,
+}
+
+impl Replicas {
+    /// Lets this node's replica of a shard continue alone, under a new id. What only other replicas had is lost. `None` if it takes
+    /// longer: call again. Each silent member must have left the cluster, or be among `lost`: the nodes that, as the operator says,
+    /// never return.
+    ///
+    /// # Errors
+    /// [`Error::Internal`] with the reason, for the operator, why the shard cannot be recovered now.
+    pub async fn recover(
+        self: &Arc<Self>,
+        shard: ShardId,
+        lost: Vec<NodeId>,
+    ) -> Result<Option<ReplicaId>, Error> {
+        let begin = || {
+            let replicas = Arc::clone(self);
+            // A task of its own, because the replica must be opened again even if the caller has gone.
+            let task = tokio::spawn(async move {
+                let recovered = replicas.continue_alone(shard, &lost).await;
+                // An error stays until a caller has heard it. A success can be seen from the replica.
+                if recovered.is_ok() {
+                    replicas.recoveries.lock().remove(&shard);
+                }
+                recovered
+            });
+            let done = task.map(|done| done.unwrap_or_else(|error| Err(error.to_string())));
+            done.boxed().shared()
+        };
+        let recovery = self
+            .recoveries
+            .lock()
+            .entry(shard)
+            .or_insert_with(begin)
+            .clone();
+        let Ok(done) = tokio::time::timeout(ASK_AGAIN, recovery).await else {
+            return Ok(None);
+        };
+        self.recoveries.lock().remove(&shard);
+        done.map(Some).map_err(Error::Internal)
+    }
+
+    /// What a recovery from this node's replica of a shard would keep, and why it is not possible now.
+    ///
+    /// # Errors
+    /// [`Error::NoReplica`], and damage to the replica.
+    pub async fn survey(&self, shard: ShardId, lost: &[NodeId]) -> Result<RecoverResponse, Error> {
+        let is_under_way = |recovery: &Recovery| recovery.peek().is_none();
+        if self.recoveries.lock().get(&shard).is_some_and(is_under_way) {
+            return Ok(RecoverResponse {
+                is_under_way: true,
+                ..RecoverResponse::default()
+            });
+        }
+        let replica = self.get(shard).ok_or(Error::NoReplica)?;
+        let state = replica.group().state().now();
+        let obstacle = self.check_majority_is_lost(&state, replica.id(), lost);
+        let end = replica.group().log_end();
+        let end = end.map_err(|error| replica.read_failed(error))?;
+        let obstacle = obstacle.await.err().unwrap_or_default();
+        // A former leader that has just restarted still takes itself for the leader.
+        let has_majority = state.voters == [replica.id()] || !obstacle.is_empty();
+        Ok(RecoverResponse {
+            obstacle,
+            leads: replica.serves() && has_majority,
+            last_term: end.term,
+            last_index: end.index,
+            newest_ms: end.newest_ms,
+            is_under_way: false,
+        })
+    }
+
+    async fn continue_alone(
+        self: &Arc<Self>,
+        shard: ShardId,
+        lost: &[NodeId],
+    ) -> Result<ReplicaId, String> {
+        let (id, state) = match self.get(shard) {
+            Some(replica) => (replica.id(), replica.group().state().now()),
+            None => return Err("this node has no replica of the shard".to_owned()),
+        };
+        if state.voters == [id] {
+            return Ok(id);
+        }
+        self.check_majority_is_lost(&state, id, lost).await?;
+        if self.context.health.disk_low() {
+            return Err("the disk is nearly full, and a recovery copies the shard".to_owned());
+        }
+        tracing::warn!(%shard, replica = %id, "the shard has lost its majority and continues with this replica alone; messages may be lost");
+        self.close(shard).await;
+        let heard = self.context.placement();
+        let machine = match shard {
+            ShardId::META => Arc::new(Recovering {
+                admin_token: heard.admin_token.clone(),
+                active_level: heard.active_level,
+            }),
+            _ => self.machine(shard),
+        };
+        let earlier = heard.recoveries.iter().filter(|it| it.shard == shard.0);
+        let recovered = raft::recover(Survivor {
+            shard,
+            replica: id,
+            node: self.context.me,
+            store: Arc::clone(&self.context.store),
+            syncer: Arc::clone(&self.context.syncer),
+            machine,
+            leap: Leap::recovery(earlier.count()),
+        });
+        let recovered = recovered.await.map_err(|error| error.to_string());
+        let continues = match recovered {
+            Ok(()) => id.successor(),
+            Err(_) => id,
+        };
+        let row = LocalReplica {
+            shard: shard.0,
+            replica: continues.0,
+            ..LocalReplica::default()
+        };
+        let opened = self.open(&row, None).await;
+        recovered?;
+        opened.map_err(|error| error.to_string())?;
+        Ok(continues)
+    }
+
+    /// # Errors
+    /// The reason why the other members might still form a majority.
+    async fn check_majority_is_lost(
+        &self,
+        state: &State,
+        id: ReplicaId,
+        lost: &[NodeId],
+    ) -> Result<(), String> {
+        if state.voters == [id] {
+            return Ok(());
+        }
+        if state.last_log.is_none() {
+            return Err("this node's replica is empty".to_owned());
+        }
+        let voters = state.voters.iter();
+        let voters = voters.filter_map(|id| Some((*id, *state.members.get(id)?)));
+        let probes = voters.map(async |(id, node)| (node, self.probe(node, id).await));
+        let probes = join_all(probes).await;
+        let placement = self.context.placement();
+        for (node, presence) in &probes {
+            let name = self.node_name(*node);
+            match presence {
+                Presence::Silent if !lost.contains(node) && !placement.has_left(*node) => {
+                    return Err(format!(
+                        "node {name} does not answer and may return. If its disk is lost for good, add --lost {name}"
+                    ));
+                }
+                Presence::Unknown => {
+                    return Err(format!(
+                        "node {name} runs but does not report its replicas; check its disk, and try again"
+                    ));
+                }
+                Presence::Open | Presence::Missing | Presence::Silent => {}
+            }
+        }
+        let count = |wanted| probes.iter().filter(|(_, found)| *found == wanted).count();
+        let (open, missing) = (count(Presence::Open), count(Presence::Missing));
+        if 2 * open > state.voters.len() {
+            Err("most of the shard's replicas are up, so it needs no recovery".to_owned())
+        } else if 2 * (open + missing) > state.voters.len() {
+            Err(self.advise_stopping(&probes))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Tells the operator what to do about nodes that run without their replicas. They must be
+    /// stopped and named as lost: their stores may only be unmounted or set aside, and would form a
+    /// second majority if they came back.
+    fn advise_stopping(&self, probes: &[(NodeId, Presence)]) -> String {
+        // A node has two voters while its replica is being replaced.
+        let has_replica = |node: NodeId| probes.contains(&(node, Presence::Open));
+        let nodes = probes.iter().map(|(node, _)| *node);
+        let nodes = nodes.filter(|node| *node != self.context.me && !has_replica(*node));
+        let names: BTreeSet<String> = nodes.map(|node| self.node_name(node)).collect();
+        let names = Vec::from_iter(names).join(",");
+        format!(
+            "the shard has no majority: its replicas on {names} are missing or damaged. If you \
+             can restore the stores of these nodes, do that. Otherwise stop these nodes, and \
+             repeat the command with --lost {names}; they can then join again with empty data \
+             directories"
+        )
+    }
+
+    /// Asks a node whether it runs this replica.
+    async fn probe(&self, node: NodeId, replica: ReplicaId) -> Presence {
+        let ask = Request {
+            request: Some(request::Request::Status(StatusRequest {})),
+        };
+        let status = self.peers.call(node, Lane::Control, ANSWER_WITHIN, ask);
+        // A status may need the disk, so its absence alone does not show that the node is down.
+        let (status, answers) = tokio::join!(status, self.answers(node));
+        match status.map(|answer| answer.response) {
+            Ok(Some(response::Response::Status(status))) => {
+                if status.replicas.iter().any(|open| open.replica == replica.0) {
+                    Presence::Open
+                } else {
+                    Presence::Missing
+                }
+            }
+            _ if answers => Presence::Unknown,
+            _ => Presence::Silent,
+        }
+    }
+
+    fn node_name(&self, node: NodeId) -> String {
+        let placement = self.context.placement();
+        let record = placement.nodes().get(&node);
+        record.map_or_else(|| node.to_string(), |record| record.name.clone())
+    }
+
+    /// Whether the node answers a request now.
+    pub async fn answers(&self, node: NodeId) -> bool {
+        let ask = Request {
+            request: Some(request::Request::Clock(ClockRequest {})),
+        };
+        let answer = self.peers.call(node, Lane::Control, ANSWER_WITHIN, ask);
+        answer.await.is_ok()
+    }
+}

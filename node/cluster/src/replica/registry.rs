@@ -1,0 +1,401 @@
+//! All replicas of this node, by shard and by id.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::{Mutex, RwLock};
+use roost_base::config::Config;
+use roost_base::failure_detector::CLOCK_OFFSET_MAX_MS;
+use roost_base::limits::Pace;
+use roost_base::types::{NodeId, ReplicaId, ShardId};
+use roost_proto::peer::{
+    AttachRequest, AttachResponse, Detach, Grant, Heartbeats, HeartbeatsAnswer, RaftRequest,
+    RaftResponse, ShardResponse, shard_request,
+};
+use roost_proto::storage::{Limits, LocalReplica};
+use roost_state::meta::MetaShard;
+use roost_state::shard::{Effects, Machine, UserShard};
+use tokio::sync::mpsc;
+
+use super::clock::{ShardClock, Vitals};
+use super::readiness::Fitness;
+use super::recovery::Recovery;
+use super::{
+    Bounds, Error, ExternalJob, JobQueues, OutboxSignals, Parts, Replica, Rules, RulesNow, Target,
+};
+use crate::context::NodeContext;
+use crate::peer::{LinkId, Peers};
+use crate::raft::{
+    FoundError, GroupConfig, RaftGroup, SNAPSHOTS_MAX, SnapshotLimits, Timing, heartbeat,
+};
+
+/// Maximum number of attachments and watches at a shard's leader. It is `session.sessions_max` if that is more, so that a cluster
+/// of large nodes has room for its sessions. Beyond it, new sessions receive nothing until there is room.
+const ATTACHMENTS_MAX: usize = 100_000;
+
+/// Chains remembered for each sender device and recipient. A client opens one when it starts, so an older chain is seldom
+/// continued. Beyond it the chain that was idle for longest is dropped, and its client gets `UNKNOWN_CHAIN`.
+const CHAINS_MAX: u32 = 64;
+
+/// Devices of one user: far more than a person has. Each costs work for every message to the user. Beyond it, adding a device is
+/// refused with `TOO_MANY_DEVICES`.
+const DEVICES_MAX: u32 = 32;
+
+/// Outbox rows from one shard to another. They only gather while the other shard has no leader, and this many are a few hundred
+/// megabytes. Beyond it, acknowledgements that would add a row get the retryable `OVERLOADED`.
+const OUTBOX_ROWS_MAX: u64 = 1_000_000;
+
+/// Bytes of receipts that wait for a user's devices: some 200,000 receipts. Beyond it the oldest are dropped, and a device that
+/// had not acknowledged them is told so.
+const RECEIPT_BYTES_MAX: u64 = 16 << 20;
+
+/// All replicas of this node.
+pub struct Replicas {
+    /// What all parts of this node share.
+    pub context: Arc<NodeContext>,
+    /// The links to all nodes.
+    pub peers: Arc<dyn Peers>,
+    /// What is known of the clocks and disks of the other nodes.
+    pub vitals: Arc<Vitals>,
+    /// Wakes the outbox pump.
+    pub outbox: Arc<OutboxSignals>,
+    external_jobs: (JobQueues, Mutex<Vec<mpsc::Receiver<ExternalJob>>>),
+    pub(super) by_shard: RwLock<BTreeMap<ShardId, Arc<Replica>>>,
+    /// The last seen state generation of each replica. A higher one means that a snapshot was installed.
+    pub(super) generations: Mutex<BTreeMap<ReplicaId, u32>>,
+    /// The recoveries of shards that are under way, and those whose failure no caller has heard yet.
+    pub(super) recoveries: Mutex<BTreeMap<ShardId, Recovery>>,
+    /// The shards whose gauges this node has set.
+    pub(super) measured: Mutex<BTreeSet<ShardId>>,
+    /// The time-outs and intervals of all groups.
+    pub timing: Timing,
+    pub(super) pace: Arc<SnapshotLimits>,
+    pub(super) fitness: Fitness,
+}
+
+impl Replicas {
+    /// Creates the collection without replicas.
+    #[must_use]
+    pub fn new(context: Arc<NodeContext>, peers: Arc<dyn Peers>) -> Self {
+        let config = &context.config;
+        let pace = SnapshotLimits::new(config.raft.snapshot_bytes_per_second, SNAPSHOTS_MAX);
+        let elections = Timing::for_elections(Duration::from_millis(config.raft.election_ms));
+        let (jobs, waiting) = JobQueues::new();
+        Self {
+            timing: Timing {
+                snapshot_life: config.storage.snapshot_life(),
+                ..elections
+            },
+            pace: Arc::new(pace),
+            context,
+            peers,
+            vitals: Arc::default(),
+            outbox: Arc::default(),
+            external_jobs: (jobs, Mutex::new(waiting)),
+            by_shard: RwLock::default(),
+            generations: Mutex::default(),
+            recoveries: Mutex::default(),
+            measured: Mutex::default(),
+            fitness: Fitness::default(),
+        }
+    }
+
+    /// The due external jobs of all shards that this node leads, for their workers: text messages, and then wake-ups for each push
+    /// service by its number. Empty if they were taken before.
+    ///
+    /// After each job its worker proposes a `FinishJob` command to the job's shard. Without it the job comes again after
+    /// about a minute, and also when another node leads the shard meanwhile.
+    #[must_use]
+    pub fn external_jobs(&self) -> Vec<mpsc::Receiver<ExternalJob>> {
+        std::mem::take(&mut self.external_jobs.1.lock())
+    }
+
+    /// The node's rate for snapshots and backups.
+    #[must_use]
+    pub fn pace(&self) -> &Pace {
+        &self.pace.pace
+    }
+
+    /// Sends the heartbeats of all shards that this node leads, together.
+    pub async fn heartbeat(&self) {
+        heartbeat::send(self.groups(), &self.peers).await;
+    }
+
+    /// Handles the heartbeats of another node.
+    pub fn hear(&self, heartbeats: &Heartbeats) -> HeartbeatsAnswer {
+        heartbeat::hear(self.groups(), heartbeats)
+    }
+
+    pub(super) fn groups(&self) -> impl Iterator<Item = Arc<RaftGroup>> + use<> {
+        let replicas = self.all().into_iter();
+        replicas.map(|replica| Arc::clone(replica.group()))
+    }
+
+    /// Opens a replica from this node's disk and starts it. `members` initializes a group that has no log yet. Every
+    /// founding member must pass the same `members`.
+    ///
+    /// # Errors
+    /// The group's error: damage, an unknown format, or a failing disk.
+    pub async fn open(
+        self: &Arc<Self>,
+        local: &LocalReplica,
+        members: Option<BTreeMap<ReplicaId, NodeId>>,
+    ) -> Result<Arc<Replica>, OpenError> {
+        let (shard, id) = (ShardId(local.shard), ReplicaId(local.replica));
+        let config = &self.context.config;
+        let performer = Arc::downgrade(self);
+        let group = RaftGroup::open(GroupConfig {
+            shard,
+            replica: id,
+            store: Arc::clone(&self.context.store),
+            syncer: Arc::clone(&self.context.syncer),
+            peers: Arc::clone(&self.peers),
+            machine: self.machine(shard),
+            timing: self.timing,
+            log_cache_bytes_max: self.log_cache_bytes_max(),
+            pace: Arc::clone(&self.pace),
+            effects: Arc::new(move |effects| {
+                if let Some(replicas) = performer.upgrade() {
+                    replicas.perform(shard, effects);
+                }
+            }),
+        })
+        .await?;
+        let group = Arc::new(group);
+        let replica = Replica::start(
+            id,
+            Parts {
+                shard,
+                group: Arc::clone(&group),
+                secret: self.context.placement().secret.clone(),
+                clock: Arc::new(self.shard_clock(&group)),
+                rules: self.rules(),
+                bounds: self.bounds(),
+                attachments_max: config.session.sessions_max.max(ATTACHMENTS_MAX),
+                outbox: Arc::clone(&self.outbox),
+                external_jobs: self.external_jobs.0.clone(),
+                disk_low: self.disk_low(),
+                vitals: Arc::clone(&self.vitals),
+                disk_hangs: self.fitness.disk_hangs.subscribe(),
+            },
+        );
+        self.by_shard.write().insert(shard, Arc::clone(&replica));
+        if let Some(members) = members {
+            match group.initialize(members).await {
+                // The group stopped at once, because of damage or another failure. The supervisor finds out which.
+                Ok(()) | Err(FoundError::Stopped) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(replica)
+    }
+
+    pub(super) fn machine(&self, shard: ShardId) -> Arc<dyn Machine> {
+        match shard {
+            ShardId::META => Arc::new(MetaShard),
+            _ => Arc::new(UserShard {
+                shard,
+                shards: self.context.placement().shards,
+                secret: self.context.placement().secret.clone(),
+            }),
+        }
+    }
+
+    /// The replica of a shard.
+    #[must_use]
+    pub fn get(&self, shard: ShardId) -> Option<Arc<Replica>> {
+        self.by_shard.read().get(&shard).cloned()
+    }
+
+    /// All replicas.
+    #[must_use]
+    pub fn all(&self) -> Vec<Arc<Replica>> {
+        self.by_shard.read().values().cloned().collect()
+    }
+
+    /// Takes a replica out of service and stops it.
+    pub async fn close(&self, shard: ShardId) {
+        let replica = self.by_shard.write().remove(&shard);
+        if let Some(replica) = replica {
+            replica.stop().await;
+        }
+    }
+
+    /// Answers a request for a shard's leader.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn handle(
+        &self,
+        shard: ShardId,
+        request: shard_request::Request,
+    ) -> Result<ShardResponse, Error> {
+        self.get(shard)
+            .ok_or(Error::NoReplica)?
+            .handle(request)
+            .await
+    }
+
+    /// Attaches a session to a shard that this node leads.
+    ///
+    /// # Errors
+    /// See [`Error`]; a refusal is in the response.
+    pub async fn attach(
+        &self,
+        request: AttachRequest,
+        target: Target,
+    ) -> Result<AttachResponse, Error> {
+        let replica = self.get(ShardId(request.shard)).ok_or(Error::NoReplica)?;
+        replica.attach(request, target).await
+    }
+
+    /// Adds room to a session's window.
+    pub fn grant(&self, link: LinkId, grant: &Grant) {
+        if let Some(replica) = self.get(ShardId(grant.shard)) {
+            replica.delivery().grant(link, grant);
+        }
+    }
+
+    /// Removes the attachment of a session that has ended. The request does not name the shard, so all replicas are
+    /// asked.
+    pub fn detach(&self, link: LinkId, detach: &Detach) {
+        for replica in self.by_shard.read().values() {
+            replica.delivery().detach(link, detach.attachment);
+        }
+    }
+
+    /// Removes all attachments that came over a closed link.
+    pub fn link_closed(&self, link: LinkId) {
+        for replica in self.by_shard.read().values() {
+            replica.delivery().link_closed(link);
+        }
+    }
+
+    /// Answers another replica's Raft request, if the requested replica is on this node.
+    ///
+    /// # Errors
+    /// [`Error::NoReplica`]: this node has no replica with this id, or the replica has failed.
+    pub async fn raft(&self, request: RaftRequest) -> Result<RaftResponse, Error> {
+        let replica = self
+            .by_id(ReplicaId(request.replica))
+            .ok_or(Error::NoReplica)?;
+        replica.group().handle(request).await.map_err(Error::from)
+    }
+
+    /// Starts an election to take over leadership. The old leader calls this after it has paused proposals and this
+    /// replica has caught up.
+    ///
+    /// # Errors
+    /// [`Error::NoReplica`].
+    pub async fn elect(&self, id: ReplicaId) -> Result<(), Error> {
+        self.by_id(id)
+            .ok_or(Error::NoReplica)?
+            .group()
+            .elect()
+            .await
+            .map_err(|_| Error::NoReplica)
+    }
+
+    pub(super) fn by_id(&self, id: ReplicaId) -> Option<Arc<Replica>> {
+        self.by_shard
+            .read()
+            .values()
+            .find(|replica| replica.id() == id)
+            .cloned()
+    }
+
+    fn perform(&self, shard: ShardId, mut effects: Effects) {
+        if let Some(cluster) = effects.cluster.take() {
+            let _ = self.context.learn(&cluster);
+        }
+        // A replica that is still being opened has no attachments.
+        if let Some(replica) = self.get(shard) {
+            replica.perform(effects);
+        }
+    }
+
+    /// The clock of a shard. Only the nodes that hold the shard's replicas now confirm its time, so a shard with a
+    /// majority needs no other node.
+    fn shard_clock(&self, group: &RaftGroup) -> ShardClock {
+        let vitals = Arc::clone(&self.vitals);
+        let lead = group.lead();
+        ShardClock::new(Arc::clone(&self.context.wall), move |wall_ms| {
+            let nodes = lead.borrow().voting_nodes();
+            vitals.clock_confirmed(&nodes, wall_ms, CLOCK_OFFSET_MAX_MS)
+        })
+    }
+
+    /// One replica's share of the node's log cache. This node may have a replica of each user shard and of the meta
+    /// shard.
+    fn log_cache_bytes_max(&self) -> usize {
+        let shares = u64::from(self.context.placement().shards) + 1;
+        usize::try_from(self.context.config.storage.log_cache_bytes() / shares)
+            .unwrap_or(usize::MAX)
+    }
+
+    fn disk_low(&self) -> Arc<dyn Fn() -> bool + Send + Sync> {
+        let context = Arc::clone(&self.context);
+        Arc::new(move || context.health.disk_low())
+    }
+
+    fn rules(&self) -> RulesNow {
+        let context = Arc::clone(&self.context);
+        Arc::new(move || Rules {
+            limits: limits(&context.settings()),
+            level: context.placements.borrow().active_level,
+        })
+    }
+
+    /// A proposal may take half of a client's request, so that the request can then be sent to another leader.
+    fn bounds(&self) -> Bounds {
+        Bounds {
+            timeout: self.context.request_timeout / 2,
+            ..Bounds::default()
+        }
+    }
+}
+
+/// The limits that a leader with these settings writes into its batches.
+#[must_use]
+pub fn limits(config: &Config) -> Limits {
+    let (queue, sms, session) = (&config.queue, &config.sms, &config.session);
+    Limits {
+        queue_entries_max: queue.entries_max,
+        queue_bytes_max: queue.bytes_max,
+        dedup_window_ms: queue.dedup_window_ms,
+        sender_ids_max: queue.sender_ids_max,
+        chains_max: CHAINS_MAX,
+        devices_max: DEVICES_MAX,
+        outbox_rows_max: OUTBOX_ROWS_MAX,
+        receipt_bytes_max: RECEIPT_BYTES_MAX,
+        receipt_age_max_ms: queue.ttl_max_ms,
+        device_idle_max_ms: session.device_idle_max_ms,
+        texts_per_day_max: sms.per_day_max,
+        media_bytes_max: config.media.user_bytes_max,
+    }
+}
+
+/// Why a replica cannot be opened.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    /// Damage, an unknown format, or a failing disk.
+    #[error(transparent)]
+    Storage(#[from] roost_state::storage::Error),
+    /// The group could not be initialized with its founding members.
+    #[error(transparent)]
+    Founding(#[from] crate::raft::FoundError),
+}
+
+impl OpenError {
+    /// The damage, if the replica is damaged. The replica must then be replaced; the node continues without it.
+    #[must_use]
+    pub fn damage(&self) -> Option<String> {
+        match self {
+            Self::Storage(error @ roost_state::storage::Error::Corrupt { .. }) => {
+                Some(error.to_string())
+            }
+            Self::Storage(_) | Self::Founding(_) => None,
+        }
+    }
+}

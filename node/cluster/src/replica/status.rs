@@ -1,0 +1,276 @@
+//! Status and gauges of a node's replicas, for the operator.
+
+use std::collections::BTreeSet;
+
+use roost_base::failure_detector::QUORUM_SILENCE_MAX;
+use roost_base::metrics;
+use roost_base::metrics::Gauge;
+use roost_base::types::ShardId;
+use roost_proto::peer::ReplicaStatus;
+use roost_proto::v1::Status;
+use roost_state::shard::read::Reader;
+use roost_state::shard::{Effects, UserFill};
+
+use super::clock::Time;
+use super::{Replica, Replicas};
+use crate::raft::{Role, State};
+
+/// What each replica reports about its shard.
+static OF_REPLICA: [&Gauge; 6] = [
+    &metrics::RAFT_ROLE,
+    &metrics::RAFT_TERM,
+    &metrics::RAFT_LAG,
+    &metrics::WAITING_APPENDS,
+    &metrics::LOG_BYTES,
+    &metrics::PLACED_REPLICAS,
+];
+/// What only the leader reports. Otherwise every queue would be counted once for each replica.
+static OF_LEADER: [&Gauge; 8] = [
+    &metrics::TIME_AHEAD,
+    &metrics::QUEUE_ENTRIES,
+    &metrics::QUEUE_BYTES,
+    &metrics::RECEIPT_BYTES,
+    &metrics::OLDEST_ENTRY_AGE,
+    &metrics::OUTBOX_ROWS,
+    &metrics::DAILY_TEXTS,
+    &metrics::OUTBOX_COPY_BYTES,
+];
+
+impl Replicas {
+    /// The role and progress of every replica, for the operator.
+    #[must_use]
+    pub fn status(&self) -> Vec<ReplicaStatus> {
+        self.all().iter().map(|replica| status(replica)).collect()
+    }
+
+    /// Brings the gauges of every shard up to date.
+    pub fn measure(&self) {
+        let all = self.all();
+        metrics::SENDING_SNAPSHOTS
+            .handle()
+            .set(self.pace.sending() as f64);
+        let receiving = all
+            .iter()
+            .filter(|replica| replica.group().receiving().is_some());
+        metrics::RECEIVING_SNAPSHOTS
+            .handle()
+            .set(receiving.count() as f64);
+        self.forget_moved(all.iter().map(|replica| replica.shard()).collect());
+        let placement = self.context.placement();
+        for replica in all {
+            let state = replica.group().state().now();
+            let seen = self
+                .generations
+                .lock()
+                .insert(replica.id(), state.generation);
+            let installed = seen.map_or(0, |seen| state.generation.saturating_sub(seen));
+            metrics::SNAPSHOTS.handle().increment(u64::from(installed));
+            measure_group(&replica, &state, placement.replicas(replica.shard()).len());
+            measure_rows(&replica, state.role == Role::Leader);
+        }
+    }
+
+    /// Sets the gauges of shards to 0 whose replica has left this node. Otherwise they would show its last state for ever.
+    fn forget_moved(&self, measured: BTreeSet<ShardId>) {
+        let before = std::mem::replace(&mut *self.measured.lock(), measured.clone());
+        for shard in before.difference(&measured) {
+            for gauge in OF_REPLICA.iter().chain(&OF_LEADER) {
+                gauge.of(*shard).set(0.0);
+            }
+        }
+    }
+}
+
+/// Counts what the batch of a leader has done.
+pub(super) fn count(effects: &Effects) {
+    metrics::FORGOTTEN_RECEIPTS
+        .handle()
+        .increment(effects.forgotten_receipts);
+    metrics::EVICTED_ENTRIES
+        .handle()
+        .increment(effects.evicted_entries);
+    metrics::DROPPED_COPIES
+        .handle()
+        .increment(effects.dropped_copies);
+    for fill in &effects.senders {
+        metrics::SENDER_IDS.handle().record(fill.ids as f64);
+        metrics::SENDER_CHAINS.handle().record(fill.chains as f64);
+        metrics::RECIPIENT_ENTRIES
+            .handle()
+            .record(fill.queue_entries as f64);
+        metrics::RECIPIENT_BYTES
+            .handle()
+            .record(fill.queue_bytes as f64);
+    }
+    for fill in &effects.users {
+        match *fill {
+            UserFill::ReadMarks(marks) => metrics::READ_MARKS.handle().record(marks as f64),
+            UserFill::Devices(devices) => metrics::DEVICES.handle().record(devices as f64),
+        }
+    }
+    for (_, receipt) in &effects.receipts {
+        metrics::RECEIPTS
+            .of(receipt.status().as_str_name())
+            .increment(1);
+        if receipt.status() == Status::Expired {
+            let ranges = receipt.exactly.iter();
+            let expired = ranges.map(|range| range.last - range.first + 1);
+            metrics::EXPIRED_ENTRIES.handle().increment(expired.sum());
+        }
+    }
+}
+
+fn measure_group(replica: &Replica, state: &State, placed: usize) {
+    let (shard, group) = (replica.shard(), replica.group());
+    let role = shown_role(replica, state);
+    // While the lag is unknown, report the entries in the replica's own log that are not applied yet. The node is not ready
+    // until the lag is known.
+    let lag = group.lag_entries().unwrap_or_else(|| {
+        let (last, applied) = (state.last_log, state.last_applied);
+        last.unwrap_or_default()
+            .saturating_sub(applied.unwrap_or_default())
+    });
+    let values = [
+        role_code(role),
+        state.term as f64,
+        lag as f64,
+        group.waiting_appends() as f64,
+        group.log_bytes() as f64,
+        placed as f64,
+    ];
+    for (gauge, value) in OF_REPLICA.iter().zip(values) {
+        gauge.of(shard).set(value);
+    }
+}
+
+fn measure_rows(replica: &Replica, leads: bool) {
+    let shard = replica.shard();
+    let view = replica.view();
+    let reader = super::reader(&view);
+    let (applied, time, heads) = if leads {
+        (
+            reader.applied().unwrap_or_default(),
+            replica.time(),
+            reader.outbox_heads().unwrap_or_default(),
+        )
+    } else {
+        Default::default()
+    };
+    let rows: u64 = heads.iter().map(|(_, head)| head.rows).sum();
+    let copy_bytes: u64 = heads.iter().map(|(_, head)| head.copy_bytes).sum();
+    let values = [
+        time.ahead_ms as f64 / 1_000.0,
+        applied.queued_entries as f64,
+        applied.queued_bytes as f64,
+        applied.receipt_bytes as f64,
+        oldest_ms(&reader, time) as f64 / 1_000.0,
+        rows as f64,
+        applied.texts as f64,
+        copy_bytes as f64,
+    ];
+    for (gauge, value) in OF_LEADER.iter().zip(values) {
+        gauge.of(shard).set(value);
+    }
+}
+
+/// Age of the oldest entry, in shard time, because entries are dated in shard time when they are accepted.
+fn oldest_ms(reader: &Reader<'_>, time: Time) -> u64 {
+    let oldest = reader.oldest_accepted_ms().ok().flatten();
+    oldest.map_or(0, |oldest| time.shard_ms.saturating_sub(oldest))
+}
+
+fn status(replica: &Replica) -> ReplicaStatus {
+    let state = replica.group().state().now();
+    let role = shown_role(replica, &state);
+    let leads = role == Role::Leader;
+    let time = if leads {
+        replica.time()
+    } else {
+        Time::default()
+    };
+    let view = replica.view();
+    let reader = super::reader(&view);
+    let applied = reader.applied().unwrap_or_default();
+    ReplicaStatus {
+        shard: replica.shard().0,
+        replica: replica.id().0,
+        role: role_name(role).to_owned(),
+        term: state.term,
+        applied: state.last_applied.unwrap_or_default(),
+        last_log: state.last_log.unwrap_or_default(),
+        queued_entries: applied.queued_entries,
+        queued_bytes: applied.queued_bytes,
+        oldest_ms: oldest_ms(&reader, time),
+        time_ahead_ms: time.ahead_ms,
+        leader: leads,
+        snapshot_bytes: replica.group().receiving().map(|receiving| receiving.bytes),
+    }
+}
+
+/// A leader that hears no majority serves no user, and is shown as a candidate.
+fn shown_role(replica: &Replica, state: &State) -> Role {
+    match state.role {
+        Role::Leader if replica.group().silence() > QUORUM_SILENCE_MAX => Role::Candidate,
+        role => role,
+    }
+}
+
+fn role_name(role: Role) -> &'static str {
+    match role {
+        Role::Leader => "leader",
+        Role::Follower => "follower",
+        Role::Candidate => "candidate",
+        Role::Learner => "learner",
+        Role::Stopped => "failed",
+    }
+}
+
+/// The codes are listed in the description of the metric `roost_raft_role_code`.
+fn role_code(role: Role) -> f64 {
+    match role {
+        Role::Stopped => 0.0,
+        Role::Learner => 1.0,
+        Role::Follower => 2.0,
+        Role::Candidate => 3.0,
+        Role::Leader => 4.0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use std::collections::BTreeMap;
+    use std::sync::Arc;
+
+    use ::metrics::with_local_recorder;
+    use metrics_exporter_prometheus::PrometheusBuilder;
+    use roost_base::types::ReplicaId;
+    use roost_proto::storage::{LocalReplica, ReplicaState};
+
+    use crate::testing::{SHARD, Script, node, replicas};
+
+    /// Regression: a node went on reporting the last role of a replica that had moved away. So the shard seemed to have more
+    /// replicas than others for as long as the process ran, and a leader that it no longer had.
+    #[tokio::test]
+    async fn a_replica_that_has_left_the_node_is_not_counted_there() {
+        let replicas = replicas(&Arc::new(Script::new(|_, _| None)));
+        let local = LocalReplica {
+            shard: SHARD.0,
+            replica: 1,
+            state: ReplicaState::Active.into(),
+            ..LocalReplica::default()
+        };
+        let members = BTreeMap::from([(ReplicaId(1), node(1))]);
+        replicas.open(&local, Some(members)).await.unwrap();
+        let recorder = PrometheusBuilder::new().build_recorder();
+        let measure = || {
+            with_local_recorder(&recorder, || replicas.measure());
+            recorder.handle().render()
+        };
+        let gone = "roost_raft_role_code{shard=\"0\"} 0\n";
+        assert!(!measure().contains(gone));
+        replicas.close(SHARD).await;
+        assert!(measure().contains(gone));
+    }
+}

@@ -1,0 +1,37 @@
+//! How much of the database's bounds is used.
+//!
+//! Without a column name RocksDB reports on its own default column, which has a separate cache and separate memory, and
+//! no rows of Roost. So each query names a column.
+
+use std::path::Path;
+
+use rocksdb::properties::{self, PropName};
+
+use super::purge::wal_files;
+use super::{Column, Engine, Error, Fill, engine_error};
+
+pub(super) fn fill(engine: &Engine, db_dir: &Path) -> Result<Fill, Error> {
+    let mut write_buffer_bytes = 0;
+    for column in [Column::Node, Column::Log, Column::State] {
+        write_buffer_bytes += property(engine, column, properties::CUR_SIZE_ALL_MEM_TABLES)?;
+    }
+    let mut wal_bytes = 0;
+    for file in wal_files(db_dir)? {
+        // The file may be deleted between the listing and this call.
+        wal_bytes += file.metadata().map_or(0, |metadata| metadata.len());
+    }
+    Ok(Fill {
+        // All columns share one cache.
+        block_cache_bytes: property(engine, Column::State, properties::BLOCK_CACHE_USAGE)?,
+        write_buffer_bytes,
+        wal_bytes,
+        deleted_ranges: engine.deleted.notes(),
+    })
+}
+
+fn property(engine: &Engine, column: Column, name: &PropName) -> Result<u64, Error> {
+    let family = engine.family(column);
+    let value = engine.db.property_int_value_cf(family, name);
+    let value = value.map_err(|error| engine_error("measuring", error))?;
+    Ok(value.unwrap_or_default())
+}

@@ -1,0 +1,60 @@
+//! This node's part in the recovery of a shard that has lost its majority for good.
+
+use std::time::Duration;
+
+use roost_base::types::{NodeId, ReplicaId, ShardId};
+use roost_proto::peer::{RecoverRequest, RecoverResponse};
+use roost_proto::storage::{RecoverShard, ReplicaPlacement, command};
+
+use super::{Error, Router};
+use crate::replica;
+
+/// Time limit for the meta shard to record a recovery. Without an answer, the node reports it again later.
+const RECORD_WITHIN: Duration = Duration::from_secs(1);
+
+impl Router {
+    pub(super) async fn recover(
+        &self,
+        request: &RecoverRequest,
+    ) -> Result<RecoverResponse, replica::Error> {
+        let shard = ShardId(request.shard);
+        let lost = request.lost.iter().filter_map(|id| NodeId::parse(id).ok());
+        let lost: Vec<NodeId> = lost.collect();
+        if request.dry_run {
+            return self.replicas.survey(shard, &lost).await;
+        }
+        let recovered = self.replicas.recover(shard, lost).await?;
+        if let Some(replica) = recovered
+            && let Err(error) = self
+                .tell_replicas(shard, &[(replica, self.context.me)])
+                .await
+        {
+            tracing::warn!(%shard, %error, "the recovery of a shard is not recorded yet");
+        }
+        Ok(RecoverResponse {
+            is_under_way: recovered.is_none(),
+            ..RecoverResponse::default()
+        })
+    }
+
+    /// Tells the meta shard which replicas a shard has, the leader first. It needs that only after a recovery.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn tell_replicas(
+        &self,
+        shard: ShardId,
+        replicas: &[(ReplicaId, NodeId)],
+    ) -> Result<(), Error> {
+        let replicas = replicas.iter().map(|(id, node)| ReplicaPlacement {
+            replica: id.0,
+            node: node.to_string(),
+        });
+        let recovered = command::Command::RecoverShard(RecoverShard {
+            shard: shard.0,
+            replicas: replicas.collect(),
+        });
+        let recorded = self.propose(ShardId::META, recovered, RECORD_WITHIN);
+        recorded.await.map(drop)
+    }
+}

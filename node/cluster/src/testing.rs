@@ -1,0 +1,352 @@
+//! Support for the tests of several modules: a group of one replica in memory, and a node whose peers follow a script.
+
+#![allow(clippy::unwrap_used, missing_docs)]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use prost::Message as _;
+use roost_base::auth::ClusterSecret;
+use roost_base::config::Config;
+use roost_base::limits::KeyedRateLimiter;
+use roost_base::types::{NodeId, ReplicaId};
+use roost_proto::peer::{
+    AttachRequest, AttachResponse, Detach, Failure, Grant, Request, Response, ShardRequest,
+    ShardResponse, request, response, shard_request, shard_response,
+};
+use roost_proto::storage::{Command, NodeRecord, Outcome, command};
+use roost_state::shard::UserShard;
+use roost_state::storage::Store;
+use roost_state::storage::memory::MemoryStore;
+pub use roost_state::testing::{
+    NOON_MS, SHARD, add, count_instructions, limits, messages, node, seed,
+};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::blobs::Blobs;
+use crate::context::{Health, Newcomers, NodeContext, Placement, REQUEST_TIMEOUT};
+use crate::peer::{self, AttachmentId, Lane, Peers, PushSink, StoreAges};
+use crate::raft::{GroupConfig, RaftGroup, Timing};
+use crate::replica::clock::ShardClock;
+use crate::replica::{self, Bounds, JobQueues, Parts, Replicas, Rules, RulesNow};
+use crate::router::{Allowance, Router};
+use crate::syncer::Syncer;
+
+/// A group of one replica, which leads.
+pub async fn leader() -> Arc<RaftGroup> {
+    let group = follower().await;
+    let members = BTreeMap::from([(group.replica(), node(1))]);
+    group.initialize(members).await.unwrap();
+    let mut lead = group.lead();
+    let leads = lead.wait_for(|lead| lead.applied_own_term && lead.is_followed);
+    leads.await.unwrap();
+    group
+}
+
+/// A group of one replica that is not initialized.
+pub async fn follower() -> Arc<RaftGroup> {
+    let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
+    let group = RaftGroup::open(GroupConfig {
+        shard: SHARD,
+        replica: ReplicaId(1),
+        syncer: Arc::new(Syncer::inline(Arc::clone(&store), |_| ())),
+        store,
+        machine: Arc::new(UserShard {
+            shard: SHARD,
+            shards: 1,
+            secret: ClusterSecret::default(),
+        }),
+        peers: Arc::new(Script::new(|_, _| None)),
+        timing: Timing::LOCAL,
+        log_cache_bytes_max: 1 << 20,
+        pace: Arc::default(),
+        effects: Arc::new(|_| ()),
+    });
+    Arc::new(group.await.unwrap())
+}
+
+/// A clock that always shows noon.
+pub fn noon() -> Arc<ShardClock> {
+    Arc::new(ShardClock::new(Arc::new(|| NOON_MS), |_| true))
+}
+
+/// The parts of a replica of this group, on a healthy node.
+pub fn parts(group: &Arc<RaftGroup>) -> Parts {
+    Parts {
+        shard: SHARD,
+        secret: ClusterSecret::default(),
+        clock: noon(),
+        rules: rules(),
+        bounds: Bounds {
+            batch_entries_max: 4,
+            batch_bytes_max: 1 << 20,
+            pending_max: 100,
+            pending_bytes_max: 1 << 20,
+            timeout: Duration::from_secs(5),
+        },
+        attachments_max: 1,
+        outbox: Arc::default(),
+        external_jobs: JobQueues::new().0,
+        disk_low: Arc::new(|| false),
+        vitals: Arc::default(),
+        disk_hangs: watch::channel(false).1,
+        group: Arc::clone(group),
+    }
+}
+
+/// [`limits`], and the newest feature level.
+pub fn rules() -> RulesNow {
+    Arc::new(|| Rules {
+        limits: limits(),
+        level: roost_base::versions::FEATURE_LEVEL,
+    })
+}
+
+/// Proposes commands as one batch.
+pub async fn propose(group: &RaftGroup, commands: Vec<command::Command>) -> Vec<Outcome> {
+    let batch = roost_proto::storage::Batch {
+        time_ms: NOON_MS,
+        ahead_ms: 0,
+        limits: Some(limits()),
+        feature_level: roost_base::versions::FEATURE_LEVEL,
+        commands: commands
+            .into_iter()
+            .map(|command| Command {
+                command: Some(command),
+            })
+            .collect(),
+    };
+    group.propose(batch.encode_to_vec().into()).await.unwrap()
+}
+
+type Answer = Box<dyn Fn(NodeId, &Request) -> Option<Response> + std::marker::Send + Sync>;
+
+/// Other nodes, which answer as a test says.
+pub struct Script {
+    answer: Answer,
+    calls: Mutex<Vec<(NodeId, Request)>>,
+    /// How long each answer takes.
+    delay: Duration,
+    /// Attachments made so far; `None` if attaching fails.
+    attached: Option<Mutex<Vec<(AttachRequest, PushSink)>>>,
+    grants: Mutex<Vec<Grant>>,
+    lost: watch::Sender<BTreeSet<NodeId>>,
+}
+
+impl Script {
+    /// `answer` returns `None` for a node that cannot be reached.
+    pub fn new(
+        answer: impl Fn(NodeId, &Request) -> Option<Response> + std::marker::Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            answer: Box::new(answer),
+            calls: Mutex::default(),
+            delay: Duration::from_millis(1),
+            attached: None,
+            grants: Mutex::default(),
+            lost: watch::Sender::default(),
+        }
+    }
+
+    /// Makes these nodes unreachable from now on, as the links report it.
+    pub fn lose(&self, nodes: impl IntoIterator<Item = NodeId>) {
+        self.lost.send_replace(nodes.into_iter().collect());
+    }
+
+    /// The same, and attaching succeeds.
+    pub fn attaching(mut self) -> Self {
+        self.attached = Some(Mutex::default());
+        self
+    }
+
+    /// The newest attachment's request, and the sink of its pushes.
+    pub fn newest_attachment(&self) -> (AttachRequest, PushSink) {
+        let attached = self.attached.as_ref().unwrap().lock();
+        attached.last().cloned().unwrap()
+    }
+
+    /// The requests of all attachments so far.
+    pub fn attachments(&self) -> Vec<AttachRequest> {
+        let attached = self.attached.as_ref().unwrap().lock();
+        attached
+            .iter()
+            .map(|(request, _)| request.clone())
+            .collect()
+    }
+
+    /// Ends all attachments, as broken links do.
+    pub fn drop_attachments(&self) {
+        self.attached.as_ref().unwrap().lock().clear();
+    }
+
+    /// The grants so far.
+    pub fn granted(&self) -> Vec<Allowance> {
+        let grants = self.grants.lock();
+        let rooms = grants.iter().map(|grant| Allowance {
+            entries: grant.entries,
+            bytes: grant.bytes,
+            notices: grant.notices,
+        });
+        rooms.collect()
+    }
+
+    /// The nodes that were called so far.
+    pub fn called(&self) -> Vec<NodeId> {
+        self.calls.lock().iter().map(|(node, _)| *node).collect()
+    }
+
+    /// The commands proposed so far.
+    pub fn proposed(&self) -> Vec<command::Command> {
+        let calls = self.calls.lock();
+        let commands = calls.iter().filter_map(|(_, request)| command_of(request));
+        commands.collect()
+    }
+}
+
+/// The command in a request, if it proposes one.
+pub fn command_of(request: &Request) -> Option<command::Command> {
+    match &request.request {
+        Some(request::Request::Shard(ShardRequest {
+            request: Some(shard_request::Request::Propose(proposal)),
+            ..
+        })) => Command::decode(&proposal.command[..]).unwrap().command,
+        _ => None,
+    }
+}
+
+/// An outcome as a leader sends it.
+pub fn answered(outcome: roost_proto::storage::outcome::Outcome) -> Option<Response> {
+    let outcome = Outcome::from(outcome);
+    Some(Response {
+        response: Some(response::Response::Shard(ShardResponse {
+            response: Some(shard_response::Response::Outcome(outcome)),
+        })),
+    })
+}
+
+/// The answer of a leader that counts in limits. `None` for other requests.
+pub fn counted(limiter: &KeyedRateLimiter<(u64, u32)>, request: &Request) -> Option<Response> {
+    let Some(request::Request::Shard(ShardRequest {
+        request: Some(shard_request::Request::Spend(spend)),
+        ..
+    })) = &request.request
+    else {
+        return None;
+    };
+    Some(Response {
+        response: Some(response::Response::Shard(ShardResponse {
+            response: Some(shard_response::Response::Spent(limiter.spend(spend))),
+        })),
+    })
+}
+
+/// A failure as a node sends it.
+pub fn failed(error: replica::Error) -> Option<Response> {
+    Some(Response {
+        response: Some(response::Response::Failure(Failure::from(error))),
+    })
+}
+
+impl Peers for Script {
+    fn call(
+        &self,
+        node: NodeId,
+        _: Lane,
+        _: Duration,
+        request: Request,
+    ) -> BoxFuture<'_, Result<Response, peer::Error>> {
+        // Unless the test says otherwise, no limit is reached.
+        let allowed = || counted(&KeyedRateLimiter::default(), &request);
+        let answer = (self.answer)(node, &request).or_else(allowed);
+        self.calls.lock().push((node, request));
+        async move {
+            tokio::time::sleep(self.delay).await;
+            answer.ok_or(peer::Error::Unreachable(node))
+        }
+        .boxed()
+    }
+
+    fn attach(
+        &self,
+        node: NodeId,
+        _: Duration,
+        request: AttachRequest,
+        pushes: PushSink,
+    ) -> BoxFuture<'_, Result<(AttachmentId, AttachResponse), peer::Error>> {
+        async move {
+            tokio::time::sleep(self.delay).await;
+            let attached = self.attached.as_ref();
+            let attached = attached.ok_or(peer::Error::Unreachable(node))?;
+            attached.lock().push((request, pushes));
+            Ok((AttachmentId(1), AttachResponse::default()))
+        }
+        .boxed()
+    }
+
+    fn grant(&self, _: NodeId, grant: Grant) {
+        self.grants.lock().push(grant);
+    }
+
+    fn detach(&self, _: NodeId, _: Detach) {}
+
+    fn lost(&self) -> watch::Receiver<BTreeSet<NodeId>> {
+        self.lost.subscribe()
+    }
+}
+
+/// The router of a node that holds no replica, in a cluster of three, with one shard.
+pub fn router(script: &Arc<Script>) -> Arc<Router> {
+    router_of(1, script)
+}
+
+/// As [`router`], with this many shards.
+pub fn router_of(shards: u32, script: &Arc<Script>) -> Arc<Router> {
+    let replicas = Replicas::new(context(shards), Arc::clone(script) as Arc<_>);
+    Arc::new(Router::new(Arc::new(replicas)))
+}
+
+/// The replicas of a node in a cluster of three, with one shard. None is open yet.
+pub fn replicas(script: &Arc<Script>) -> Arc<Replicas> {
+    Arc::new(Replicas::new(context(1), Arc::clone(script) as Arc<_>))
+}
+
+/// The first node of a cluster of three, with this many shards. All nodes have the same name.
+fn context(shards: u32) -> Arc<NodeContext> {
+    let record = |number| NodeRecord {
+        id: node(number).to_string(),
+        client_address: format!("host-{number}:7400"),
+        feature_level: roost_base::versions::FEATURE_LEVEL,
+        ..NodeRecord::default()
+    };
+    let nodes = (1..=3).map(record).collect();
+    let plan =
+        roost_state::placement::plan("tested".to_owned(), nodes, shards, 3, bytes::Bytes::new());
+    let placement = Placement::from_state(&roost_state::placement::founded(&plan.unwrap()));
+    let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
+    Arc::new(NodeContext {
+        me: node(1),
+        record: record(1),
+        config: Config {
+            name: String::new(),
+            ..Config::default()
+        },
+        reloaded: watch::Sender::default(),
+        request_timeout: REQUEST_TIMEOUT,
+        syncer: Arc::new(Syncer::inline(Arc::clone(&store), |_| ())),
+        ages: Arc::new(StoreAges::new(1, 1, Arc::clone(&store)).unwrap()),
+        blobs: Arc::new(Blobs::new("/nonexistent/media".into())),
+        store,
+        wall: Arc::new(|| NOON_MS),
+        health: Health::default(),
+        newcomers: Newcomers::default(),
+        metrics: None,
+        placements: watch::Sender::new(Arc::new(placement.unwrap())),
+        store_failed: CancellationToken::new(),
+        shutdown: CancellationToken::new(),
+    })
+}

@@ -1,0 +1,341 @@
+//! Mutual TLS between nodes. It needs no certificate files, only the cluster's token.
+//!
+//! Every node derives the same certificate authority from the token, and issues itself a certificate that names its node
+//! id. Each side checks that the other's certificate comes from such an authority. The caller also checks that it reached
+//! the node that it wants, and the called node learns the caller's id from the certificate. So a process without the
+//! token can neither read nor join, and no node can be mistaken for another.
+//!
+//! A token needs 32 random bytes. Any host that reaches the port gets a certificate signed with the derived key, and can
+//! test guesses of the token against it offline.
+//!
+//! The certificates are valid from 1970 to 4096, because a node's clock may be wrong. To replace a token without an
+//! interruption, restart all nodes three times, one node after the other: first with the new token as the second of the
+//! list, then as the first, then alone.
+
+use std::sync::Arc;
+
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, PKCS_ED25519,
+};
+use ring::hkdf::{HKDF_SHA256, Prk, Salt};
+use roost_base::config::Token;
+use roost_base::failpoints;
+use roost_base::types::NodeId;
+use rustls::client::Resumption;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
+use rustls::server::WebPkiClientVerifier;
+use rustls::version::{TLS12, TLS13};
+use rustls::{ClientConfig, CommonState, RootCertStore, ServerConfig};
+use webpki::EndEntityCert;
+
+use super::development::LOOPBACK;
+use super::provider;
+
+/// The only protocol between nodes.
+const HTTP2: &[u8] = b"h2";
+/// Salt and purpose of the key derivation (RFC 5869). Nodes with other values do not trust each other.
+const SALT: &[u8] = b"roost cluster token";
+const PURPOSE: &[u8] = b"certificate authority";
+const LOCAL_PURPOSE: &[u8] = b"local clients";
+/// The DER encoding of an Ed25519 key (RFC 8410) up to its 32 secret bytes.
+const ED25519_KEY: [u8; 16] = [
+    0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
+];
+/// A name that every node's certificate has, besides the node's id.
+const ANY_NODE: &str = "any-node";
+
+/// Why a node cannot issue its certificate.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The system gives no random numbers, or the library has a bug.
+    #[error("cannot issue this node's certificate: {0}")]
+    Certificate(#[from] rcgen::Error),
+    /// The TLS library refuses a certificate that this node issued. This is a bug.
+    #[error("cannot use this node's certificate: {0}")]
+    Tls(#[from] rustls::Error),
+}
+
+/// The settings of one node's connections with other nodes. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Trust {
+    /// For connections that other nodes open. [`peer`] tells which node has connected.
+    pub server: Arc<ServerConfig>,
+    /// For connections to other nodes. [`name`] gives the name to connect to.
+    pub client: Arc<ClientConfig>,
+    /// For clients on this host that refuse to send a password without TLS, while there is no other certificate. It is
+    /// self-signed, so people must confirm it, but only once: it is the same on every node and at every start.
+    pub local: Arc<ServerConfig>,
+}
+
+impl Trust {
+    /// Issues a certificate for node `me` with the first token. Certificates of all `tokens` are accepted. Without any
+    /// token the node draws one, so that no other node can connect.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub fn issue(tokens: &[Token], me: NodeId) -> Result<Self, Error> {
+        let drawn = [Token::draw()];
+        let tokens = match tokens {
+            [] => &drawn[..],
+            tokens => tokens,
+        };
+        let identity = Identity::issue(tokens, me)?;
+        Ok(Self {
+            server: Arc::new(identity.server()?),
+            client: Arc::new(identity.client()?),
+            local: Arc::new(local(&tokens[0])?),
+        })
+    }
+}
+
+/// The name that the called node's certificate must have. `None` accepts every node of the cluster, for a caller that does
+/// not know yet which node listens at an address.
+#[must_use]
+pub fn name(wanted: Option<NodeId>) -> ServerName<'static> {
+    let name = wanted.map_or_else(|| ANY_NODE.to_owned(), |node| node.to_string());
+    ServerName::try_from(name).expect("hexadecimal digits and dashes are a DNS name")
+}
+
+/// The node at the other end of a connection, after the handshake.
+#[must_use]
+pub fn peer(connection: &CommonState) -> Option<NodeId> {
+    let certificate = connection.peer_certificates()?.first()?;
+    let certificate = EndEntityCert::try_from(certificate).ok()?;
+    let mut names = certificate.valid_dns_names();
+    names.find_map(|name| NodeId::parse(name).ok())
+}
+
+/// What a node needs for connections with other nodes.
+struct Identity {
+    /// The authorities of all accepted tokens.
+    authorities: RootCertStore,
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+}
+
+impl Identity {
+    /// Issues a certificate for node `me`, with a new random key. There is at least one token.
+    fn issue(tokens: &[Token], me: NodeId) -> Result<Self, Error> {
+        let issuer = authority(&tokens[0])?;
+        let mut authorities = RootCertStore::empty();
+        for token in tokens {
+            authorities.add(authority(token)?.der().clone())?;
+        }
+        let names = [me.to_string(), ANY_NODE.to_owned()];
+        let key = KeyPair::generate_for(&PKCS_ED25519)?;
+        let certificate = parameters("Roost node", names)?.signed_by(&key, &issuer)?;
+        Ok(Self {
+            authorities,
+            chain: vec![certificate.der().clone()],
+            key: key.into(),
+        })
+    }
+
+    fn server(&self) -> Result<ServerConfig, Error> {
+        let authorities = Arc::new(self.authorities.clone());
+        let verifier = WebPkiClientVerifier::builder_with_provider(authorities, provider());
+        let verifier = verifier.build().expect("there is an authority");
+        let mut config = ServerConfig::builder_with_provider(provider())
+            .with_protocol_versions(&[&TLS13])?
+            .with_client_cert_verifier(verifier)
+            .with_single_cert(self.chain.clone(), self.key.clone_key())?;
+        config.alpn_protocols = vec![HTTP2.to_vec()];
+        config.send_tls13_tickets = 0;
+        config.key_log = failpoints::key_log();
+        Ok(config)
+    }
+
+    fn client(&self) -> Result<ClientConfig, Error> {
+        let mut config = ClientConfig::builder_with_provider(provider())
+            .with_protocol_versions(&[&TLS13])?
+            .with_root_certificates(self.authorities.clone())
+            .with_client_auth_cert(self.chain.clone(), self.key.clone_key())?;
+        config.alpn_protocols = vec![HTTP2.to_vec()];
+        config.resumption = Resumption::disabled();
+        Ok(config)
+    }
+}
+
+/// The settings of [`Trust::local`].
+fn local(token: &Token) -> Result<ServerConfig, Error> {
+    let key = derive(token, LOCAL_PURPOSE)?;
+    let certificate = parameters("Roost", LOOPBACK.map(str::to_owned))?.self_signed(&key)?;
+    let config = ServerConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&TLS12, &TLS13])?
+        .with_no_client_auth()
+        .with_single_cert(vec![certificate.der().clone()], key.into())?;
+    Ok(config)
+}
+
+/// The certificate authority of a token.
+fn authority(token: &Token) -> Result<CertifiedIssuer<'static, KeyPair>, Error> {
+    let key = derive(token, PURPOSE)?;
+    let mut parameters = parameters("Roost cluster", [])?;
+    parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    Ok(CertifiedIssuer::self_signed(parameters, key)?)
+}
+
+/// What all keys of a token are derived from.
+pub(super) fn secret(token: &Token) -> Prk {
+    Salt::new(HKDF_SHA256, SALT).extract(token.reveal().as_bytes())
+}
+
+/// The key pair of a token for this purpose.
+fn derive(token: &Token, purpose: &[u8]) -> Result<KeyPair, Error> {
+    let mut key = [0; 48];
+    let (head, secret) = key.split_at_mut(ED25519_KEY.len());
+    head.copy_from_slice(&ED25519_KEY);
+    self::secret(token)
+        .expand(&[purpose], HKDF_SHA256)
+        .and_then(|derived| derived.fill(secret))
+        .expect("SHA-256 gives 32 bytes");
+    let key = PrivatePkcs8KeyDer::from(key.as_slice());
+    Ok(KeyPair::from_pkcs8_der_and_sign_algo(&key, &PKCS_ED25519)?)
+}
+
+fn parameters<const N: usize>(
+    subject: &str,
+    names: [String; N],
+) -> Result<CertificateParams, rcgen::Error> {
+    let mut parameters = CertificateParams::new(names)?;
+    parameters
+        .distinguished_name
+        .push(DnType::CommonName, subject);
+    parameters.not_before = rcgen::date_time_ymd(1970, 1, 1);
+    Ok(parameters)
+}
+
+#[cfg(test)]
+mod tests {
+    use roost_base::auth::Hash;
+    use rustls::Error as TlsError;
+    use rustls::version::TLS12;
+
+    use super::super::testing::{client, handshake, self_signed};
+    use super::*;
+
+    fn alice() -> NodeId {
+        NodeId::from_bytes([1; 16])
+    }
+
+    fn bob() -> NodeId {
+        NodeId::from_bytes([2; 16])
+    }
+
+    fn tokens<const N: usize>(tokens: [&str; N]) -> Vec<Token> {
+        tokens.map(Token::from).to_vec()
+    }
+
+    /// Alice connects to `wanted` and reaches Bob.
+    async fn connect(
+        of_alice: &[Token],
+        of_bob: &[Token],
+        wanted: Option<NodeId>,
+    ) -> Result<(), TlsError> {
+        let server = Trust::issue(of_bob, bob()).expect("issued").server;
+        let client = Trust::issue(of_alice, alice()).expect("issued").client;
+        let (client, server) = handshake(client, server, name(wanted)).await?;
+        assert_eq!(peer(&client), Some(bob()));
+        assert_eq!(peer(&server), Some(alice()));
+        assert_eq!(server.alpn_protocol(), Some(HTTP2));
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn nodes_of_one_cluster_know_each_other() {
+        let token = tokens(["secret"]);
+        for wanted in [Some(bob()), None] {
+            assert_eq!(connect(&token, &token, wanted).await, Ok(()));
+        }
+        let other = connect(&token, &token, Some(alice())).await;
+        assert!(
+            matches!(other, Err(TlsError::InvalidCertificate(_))),
+            "{other:?}"
+        );
+    }
+
+    #[tokio::test]
+    async fn another_token_is_refused() {
+        let (ours, other) = (tokens(["secret"]), tokens(["guess"]));
+        let refused = connect(&other, &ours, Some(bob())).await;
+        assert!(
+            matches!(refused, Err(TlsError::InvalidCertificate(_))),
+            "{refused:?}"
+        );
+        assert!(connect(&[], &[], Some(bob())).await.is_err(), "no token");
+    }
+
+    /// The caller trusts the server, so only the server can refuse.
+    #[tokio::test]
+    async fn the_server_refuses_a_stranger() {
+        let ours = tokens(["secret"]);
+        let server = Trust::issue(&ours, bob()).expect("issued").server;
+        let trusting = || {
+            let ours = Identity::issue(&ours, alice()).expect("tokens");
+            client(&TLS13).with_root_certificates(ours.authorities)
+        };
+        let guessed = Identity::issue(&tokens(["guess"]), alice()).expect("tokens");
+        let (own, own_key) = self_signed(alice().to_string());
+        for client in [
+            trusting().with_client_auth_cert(guessed.chain, guessed.key),
+            trusting().with_client_auth_cert(vec![own], own_key),
+            Ok(trusting().with_no_client_auth()),
+        ] {
+            let client = Arc::new(client.expect("a valid certificate"));
+            let refused = handshake(client, Arc::clone(&server), name(Some(bob()))).await;
+            assert!(
+                matches!(
+                    refused,
+                    Err(TlsError::InvalidCertificate(_) | TlsError::NoCertificatesPresented)
+                ),
+                "{refused:?}"
+            );
+        }
+    }
+
+    /// The three steps of a change, each between a node that is ahead and one that is behind.
+    #[tokio::test]
+    async fn a_token_is_changed_by_rolling_restarts() {
+        let steps = [
+            tokens(["old"]),
+            tokens(["old", "new"]),
+            tokens(["new", "old"]),
+            tokens(["new"]),
+        ];
+        for pair in steps.windows(2) {
+            assert_eq!(connect(&pair[0], &pair[1], Some(bob())).await, Ok(()));
+            assert_eq!(connect(&pair[1], &pair[0], Some(bob())).await, Ok(()));
+        }
+        let skipped = connect(&steps[0], &steps[2], Some(bob())).await;
+        assert!(skipped.is_err());
+    }
+
+    #[tokio::test]
+    async fn older_versions_of_tls_are_refused() {
+        let ours = tokens(["secret"]);
+        let identity = Identity::issue(&ours, alice()).expect("tokens");
+        let client = client(&TLS12)
+            .with_root_certificates(identity.authorities)
+            .with_client_auth_cert(identity.chain, identity.key)
+            .expect("a valid certificate");
+        let server = Trust::issue(&ours, bob()).expect("issued").server;
+        let refused = handshake(Arc::new(client), server, name(Some(bob()))).await;
+        assert!(
+            matches!(refused, Err(TlsError::PeerIncompatible(_))),
+            "{refused:?}"
+        );
+    }
+
+    /// Golden value: nodes of different versions must derive the same name and key, or a rolling update would split the
+    /// cluster.
+    #[test]
+    fn the_authority_is_the_same_on_every_node() {
+        let identity = Identity::issue(&tokens(["secret"]), alice()).expect("tokens");
+        let authority = &identity.authorities.roots[0];
+        let identity = [&*authority.subject, &*authority.subject_public_key_info].concat();
+        assert_eq!(
+            Hash::of(&identity).as_bytes()[..4],
+            [0xde, 0x77, 0x28, 0x80]
+        );
+    }
+}

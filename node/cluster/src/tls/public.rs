@@ -1,0 +1,412 @@
+//! The certificate of the public listeners, from PEM files. A node that runs takes a renewed certificate from the same files.
+//!
+//! The files are read again every minute, so it does not matter how they are replaced. In a Kubernetes secret they are links,
+//! and only a directory behind them changes. While the files hold no usable certificate, the old one stays in use.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use humantime::format_rfc3339_seconds;
+use parking_lot::RwLock;
+use roost_base::config::Token;
+use roost_base::metrics;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::pem::{self, PemObject as _};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use rustls::version::{TLS12, TLS13};
+use rustls::{CertificateError, DigitallySignedStruct, ServerConfig, SignatureScheme};
+use tokio::time::Instant;
+use yasna::tags::TAG_UTCTIME;
+
+use super::provider;
+use super::tickets::Tickets;
+
+/// Interval between reads of the files.
+const INTERVAL: Duration = Duration::from_secs(60);
+/// Remaining validity below which a certificate causes a warning. The alert uses the same value.
+const WARN_BEFORE: Duration = Duration::from_secs(14 * 24 * 3600);
+/// Interval at which an unchanged expiry warning is logged again.
+const LOG_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// Why a usable certificate needs to be renewed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Expiry {
+    /// The certificate expires within 14 days, at this time.
+    #[error("tls.certificate expires at {}; renew it", format_rfc3339_seconds(*.0))]
+    Soon(SystemTime),
+    /// The certificate expired at this time.
+    #[error(
+        "tls.certificate expired at {}, so clients cannot connect; renew it",
+        format_rfc3339_seconds(*.0)
+    )]
+    Expired(SystemTime),
+}
+
+/// Why the files hold no usable certificate.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// A file cannot be read, or is not PEM.
+    #[error("cannot read a {content} from {}: {source}", path.display())]
+    File {
+        /// What the file should hold.
+        content: &'static str,
+        /// The file.
+        path: PathBuf,
+        /// The reason.
+        source: io::Error,
+    },
+    /// The certificate is damaged, has another key, or is of an unknown type.
+    #[error("cannot use the certificate in {}: {source}", path.display())]
+    Certificate {
+        /// The file of the certificate.
+        path: PathBuf,
+        /// The reason.
+        source: rustls::Error,
+    },
+}
+
+/// A certificate that follows its files.
+#[derive(Debug)]
+pub struct Certificate {
+    chain: PathBuf,
+    key: PathBuf,
+    current: RwLock<Arc<CertifiedKey>>,
+    tickets: Arc<Tickets>,
+}
+
+impl Certificate {
+    /// Reads a certificate, followed by the intermediate certificates that clients need, and its key. Clients resume their
+    /// sessions at all nodes with these tokens.
+    ///
+    /// # Errors
+    /// When the files hold no usable certificate.
+    pub async fn load(chain: PathBuf, key: PathBuf, tokens: &[Token]) -> Result<Arc<Self>, Error> {
+        let current = RwLock::new(Arc::new(read(&chain, &key).await?));
+        Ok(Arc::new(Self {
+            chain,
+            key,
+            current,
+            tickets: Arc::new(Tickets::new(tokens)),
+        }))
+    }
+
+    /// Takes new certificates from the files, and sets the metric of their expiry. Never returns.
+    ///
+    /// Logs a warning while the certificate needs to be renewed, and passes it to `report`.
+    pub async fn follow(&self, report: impl Fn(Option<String>)) {
+        let mut logged: Option<(Expiry, Instant)> = None;
+        loop {
+            let problem = self.check_expiry(SystemTime::now()).err();
+            report(problem.map(|problem| problem.to_string()));
+            if let Some(problem) = problem
+                && logged.is_none_or(|(last, at)| last != problem || at.elapsed() >= LOG_INTERVAL)
+            {
+                match problem {
+                    Expiry::Soon(_) => tracing::warn!("{problem}"),
+                    Expiry::Expired(_) => tracing::error!("{problem}"),
+                }
+                logged = Some((problem, Instant::now()));
+            }
+            let expiry = self.expires_at().map(|at| at.duration_since(UNIX_EPOCH));
+            if let Some(Ok(expiry)) = expiry {
+                metrics::CERTIFICATE_EXPIRY
+                    .handle()
+                    .set(expiry.as_secs_f64());
+            }
+            tokio::time::sleep(INTERVAL).await;
+            self.reload().await;
+        }
+    }
+
+    async fn reload(&self) {
+        let path = self.chain.display();
+        match read(&self.chain, &self.key).await {
+            Ok(new) if new.cert != self.current.read().cert => {
+                *self.current.write() = Arc::new(new);
+                tracing::info!(%path, "the certificate of the public listeners was renewed");
+            }
+            Ok(_) => {}
+            Err(error) => {
+                tracing::warn!(%error, "the public listeners keep their old certificate");
+            }
+        }
+    }
+
+    /// When the certificate expires. `None` if the certificate does not say it in a valid form.
+    #[must_use]
+    pub fn expires_at(&self) -> Option<SystemTime> {
+        expiry(self.current.read().cert.first()?)
+    }
+
+    /// Checks that the certificate stays valid for at least 14 days after `now`.
+    ///
+    /// # Errors
+    /// See [`Expiry`]. A node still starts with such a certificate, because its replicas are needed
+    /// and it picks up a renewed one without a restart.
+    pub fn check_expiry(&self, now: SystemTime) -> Result<(), Expiry> {
+        match self.expires_at() {
+            Some(at) if at < now => Err(Expiry::Expired(at)),
+            Some(at) if at < now + WARN_BEFORE => Err(Expiry::Soon(at)),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// The settings of a listener with this certificate. `protocols` are those of ALPN (RFC 7301), the preferred one first.
+    /// They stay valid when the certificate changes. TLS 1.2 and 1.3 are accepted.
+    #[must_use]
+    pub fn server_config(self: &Arc<Self>, protocols: &[&str]) -> Arc<ServerConfig> {
+        let resolver: Arc<dyn ResolvesServerCert> = Arc::clone(self) as _;
+        let mut config = ServerConfig::builder_with_provider(provider())
+            .with_protocol_versions(&[&TLS13, &TLS12])
+            .expect("ring supports both versions")
+            .with_no_client_auth()
+            .with_cert_resolver(resolver);
+        let protocols = protocols
+            .iter()
+            .map(|protocol| protocol.as_bytes().to_vec());
+        config.alpn_protocols = protocols.collect();
+        config.ticketer = Arc::clone(&self.tickets) as _;
+        config.send_tls13_tickets = 1;
+        Arc::new(config)
+    }
+}
+
+impl ResolvesServerCert for Certificate {
+    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(Arc::clone(&self.current.read()))
+    }
+}
+
+/// A client that accepts exactly this certificate, whatever its names, dates and issuer: a node that connects to itself.
+impl ServerCertVerifier for Certificate {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        if self.current.read().cert.first() == Some(end_entity) {
+            Ok(ServerCertVerified::assertion())
+        } else {
+            Err(CertificateError::ApplicationVerificationFailure.into())
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        let algorithms = provider().signature_verification_algorithms;
+        verify_tls12_signature(message, certificate, signature, &algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        let algorithms = provider().signature_verification_algorithms;
+        verify_tls13_signature(message, certificate, signature, &algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        let algorithms = provider().signature_verification_algorithms;
+        algorithms.supported_schemes()
+    }
+}
+
+async fn read(chain: &Path, key: &Path) -> Result<CertifiedKey, Error> {
+    let certificates = parse("certificate", chain, |text| {
+        CertificateDer::pem_slice_iter(text).collect::<Result<Vec<_>, _>>()
+    });
+    let secret = parse("private key", key, PrivateKeyDer::from_pem_slice);
+    let (certificates, secret) = (certificates.await?, secret.await?);
+    let certified = CertifiedKey::from_der(certificates, secret, &provider());
+    certified.map_err(|source| Error::Certificate {
+        path: chain.to_owned(),
+        source,
+    })
+}
+
+async fn parse<T>(
+    content: &'static str,
+    path: &Path,
+    parse: impl FnOnce(&[u8]) -> Result<T, pem::Error>,
+) -> Result<T, Error> {
+    let read = tokio::fs::read(path).await;
+    let parsed = read.and_then(|text| parse(&text).map_err(io::Error::other));
+    parsed.map_err(|source| Error::File {
+        content,
+        path: path.to_owned(),
+        source,
+    })
+}
+
+/// The end of a certificate's validity (RFC 5280, section 4.1).
+fn expiry(certificate: &[u8]) -> Option<SystemTime> {
+    let fields = |sequence: &[u8]| {
+        yasna::parse_der(sequence, |reader| {
+            reader.collect_sequence_of(|field| field.read_der())
+        })
+        .ok()
+    };
+    // Version, serial number, algorithm and issuer come before the validity.
+    let signed = fields(fields(certificate)?.first()?)?;
+    let not_after = fields(signed.get(4)?)?.pop()?;
+    let time = yasna::parse_der(&not_after, |reader| match reader.lookahead_tag()? {
+        TAG_UTCTIME => reader.read_utctime().map(|time| *time.datetime()),
+        _ => reader.read_generalized_time().map(|time| *time.datetime()),
+    });
+    let seconds = u64::try_from(time.ok()?.unix_timestamp()).ok()?;
+    Some(UNIX_EPOCH + Duration::from_secs(seconds))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::symlink;
+
+    use rcgen::CertificateParams;
+    use rustls::{ProtocolVersion, RootCertStore, SupportedProtocolVersion};
+
+    use super::super::development::SelfSigned;
+    use super::super::testing::{client, handshake};
+    use super::*;
+
+    fn write(directory: &Path, files: &SelfSigned) {
+        fs::create_dir_all(directory).expect("a directory");
+        fs::write(directory.join("tls.crt"), &files.certificate).expect("written");
+        fs::write(directory.join("tls.key"), &files.key).expect("written");
+    }
+
+    async fn load(directory: &Path) -> Result<Arc<Certificate>, Error> {
+        let (chain, key) = (directory.join("tls.crt"), directory.join("tls.key"));
+        Certificate::load(chain, key, &[]).await
+    }
+
+    /// Connects with a client that trusts only this certificate.
+    async fn connect(
+        server: &Arc<ServerConfig>,
+        trusted: &SelfSigned,
+        version: &'static SupportedProtocolVersion,
+    ) -> Result<Option<ProtocolVersion>, rustls::Error> {
+        let mut roots = RootCertStore::empty();
+        let root = CertificateDer::from_pem_slice(trusted.certificate.as_bytes()).expect("PEM");
+        roots.add(root).expect("a certificate");
+        let client = client(version)
+            .with_root_certificates(roots)
+            .with_no_client_auth();
+        let name = ServerName::try_from("127.0.0.1").expect("an address");
+        let (client, _) = handshake(Arc::new(client), Arc::clone(server), name).await?;
+        Ok(client.protocol_version())
+    }
+
+    #[tokio::test]
+    async fn both_versions_of_tls_are_accepted() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let made = SelfSigned::generate().expect("made");
+        write(dir.path(), &made);
+        let server = load(dir.path())
+            .await
+            .expect("loaded")
+            .server_config(&["h2"]);
+        for version in [&TLS12, &TLS13] {
+            let connected = connect(&server, &made, version).await;
+            assert_eq!(connected, Ok(Some(version.version)));
+        }
+        let other = SelfSigned::generate().expect("made");
+        assert!(connect(&server, &other, &TLS13).await.is_err());
+    }
+
+    /// The files are links, as in a Kubernetes secret, where an update changes only the directory that they lead to.
+    #[tokio::test]
+    async fn the_certificate_follows_its_files() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let at = |name: &str| dir.path().join(name);
+        let [old, new] = [(); 2].map(|()| SelfSigned::generate().expect("made"));
+        write(&at("old"), &old);
+        write(&at("new"), &new);
+        let switch_to = |name: &str| {
+            symlink(name, at("..next")).expect("a link");
+            fs::rename(at("..next"), at("..data")).expect("renamed");
+        };
+        switch_to("old");
+        for file in ["tls.crt", "tls.key"] {
+            symlink(Path::new("..data").join(file), at(file)).expect("a link");
+        }
+        let certificate = load(dir.path()).await.expect("loaded");
+        let server = certificate.server_config(&["h2"]);
+        assert!(connect(&server, &old, &TLS13).await.is_ok());
+
+        switch_to("new");
+        certificate.reload().await;
+        assert!(connect(&server, &new, &TLS13).await.is_ok());
+        assert!(connect(&server, &old, &TLS13).await.is_err());
+
+        // Another key, a file without a certificate, and no file.
+        let breaks: [&dyn Fn() -> io::Result<()>; 3] = [
+            &|| fs::write(at("new/tls.key"), &old.key),
+            &|| fs::write(at("new/tls.crt"), "garbage"),
+            &|| fs::remove_file(at("new/tls.crt")),
+        ];
+        for damage in breaks {
+            damage().expect("damaged");
+            certificate.reload().await;
+            assert!(connect(&server, &new, &TLS13).await.is_ok());
+            assert!(
+                load(dir.path()).await.is_err(),
+                "a node does not start with it"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn an_expiring_certificate_is_reported() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut parameters = CertificateParams::default();
+        parameters.not_after = rcgen::date_time_ymd(2020, 1, 1);
+        write(dir.path(), &SelfSigned::sign(&parameters).expect("signed"));
+        let loaded = load(dir.path()).await.expect("loaded");
+        let end = loaded.expires_at().expect("an expiry");
+        assert_eq!(loaded.check_expiry(end - WARN_BEFORE), Ok(()));
+        assert_eq!(loaded.check_expiry(end - INTERVAL), Err(Expiry::Soon(end)));
+        assert_eq!(
+            loaded.check_expiry(end + INTERVAL),
+            Err(Expiry::Expired(end))
+        );
+
+        let reported = RwLock::new(None);
+        let follow = loaded.follow(|warning| *reported.write() = warning);
+        assert!(futures::FutureExt::now_or_never(follow).is_none());
+        let warning = reported.into_inner().expect("a warning");
+        assert!(
+            warning.contains("expired at 2020-01-01T00:00:00Z"),
+            "{warning}"
+        );
+    }
+
+    /// Times from the year 2050 on have another encoding.
+    #[tokio::test]
+    async fn the_expiry_is_read() {
+        let dir = tempfile::tempdir().expect("a directory");
+        for (year, seconds) in [(2030, 1_893_456_000), (2060, 2_840_140_800)] {
+            let mut parameters = CertificateParams::default();
+            parameters.not_after = rcgen::date_time_ymd(year, 1, 1);
+            let files = SelfSigned::sign(&parameters).expect("signed");
+            write(dir.path(), &files);
+            let loaded = load(dir.path()).await.expect("loaded");
+            let expected = UNIX_EPOCH + Duration::from_secs(seconds);
+            assert_eq!(loaded.expires_at(), Some(expected));
+        }
+    }
+}

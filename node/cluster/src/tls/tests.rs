@@ -1,0 +1,156 @@
+//! The client library against a public listener: which certificates it accepts.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _};
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
+use roost_admin_client::{Admin, AdminError};
+use roost_client::{Client, Credentials, Options, Trouble, Trust};
+use rustls::crypto::ring::{self, kx_group};
+use rustls::{ClientConfig, HandshakeKind, NamedGroup};
+use tokio::net::TcpListener;
+use tokio_rustls::TlsAcceptor;
+use tokio_stream::wrappers::TcpListenerStream;
+
+use super::development::{SelfSigned, pem};
+use super::public::Certificate;
+use super::testing::handshake;
+
+/// Time-out for an answer.
+const SOON: Duration = Duration::from_secs(10);
+
+/// A certificate authority.
+fn authority() -> CertifiedIssuer<'static, KeyPair> {
+    let mut parameters = CertificateParams::default();
+    parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    let key = KeyPair::generate().expect("a key");
+    CertifiedIssuer::self_signed(parameters, key).expect("signed")
+}
+
+/// A certificate of this authority for this name that is valid to the end of this year.
+fn certificate(
+    issuer: &CertifiedIssuer<'static, KeyPair>,
+    name: &str,
+    last_year: i32,
+) -> SelfSigned {
+    let mut parameters = CertificateParams::new([name.to_owned()]).expect("a valid name");
+    parameters.not_after = rcgen::date_time_ymd(last_year, 12, 31);
+    let key = KeyPair::generate().expect("a key");
+    let certificate = parameters.signed_by(&key, issuer).expect("signed");
+    SelfSigned {
+        certificate: pem("CERTIFICATE", certificate.der()),
+        key: pem("PRIVATE KEY", key.serialized_der()),
+    }
+}
+
+/// Serves gRPC with this certificate, but none of Roost's services.
+async fn serve(dir: &Path, files: &SelfSigned) -> SocketAddr {
+    let (chain, key) = (dir.join("tls.crt"), dir.join("tls.key"));
+    fs::write(&chain, &files.certificate).expect("written");
+    fs::write(&key, &files.key).expect("written");
+    let certificate = Certificate::load(chain, key, &[]).await.expect("loaded");
+    let acceptor = TlsAcceptor::from(certificate.server_config(&["h2"]));
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("bound");
+    let connections = TcpListenerStream::new(listener)
+        .and_then(move |stream| acceptor.accept(stream))
+        .filter(|accepted| std::future::ready(accepted.is_ok()));
+    let (_, health) = tonic_health::server::health_reporter();
+    let server = tonic::transport::Server::builder().add_service(health);
+    tokio::spawn(server.serve_with_incoming(connections));
+    address
+}
+
+/// Why a client that trusts `ca` has no session.
+async fn reason(dir: &Path, served: &SelfSigned, ca: &str) -> String {
+    let address = serve(dir, served).await;
+    let file = dir.join("ca.pem");
+    fs::write(&file, ca).expect("written");
+    let credentials = Credentials {
+        user: "alice".to_owned(),
+        device: 1,
+        device_name: "phone".to_owned(),
+        key: Bytes::from_static(b"key"),
+    };
+    let options = Options::new(vec![format!("https://{address}")], credentials).ca(file);
+    let client = Client::connect(options).expect("valid options");
+    let trouble = tokio::time::timeout(SOON, client.troubled()).await;
+    match trouble.expect("an answer") {
+        Some(Trouble::Disconnected(reason)) => reason,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test]
+async fn a_client_checks_the_certificate() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let authority = authority();
+    let ca = &pem("CERTIFICATE", authority.der());
+    let valid = certificate(&authority, "127.0.0.1", 4000);
+    let expired = certificate(&authority, "127.0.0.1", 2020);
+    let misnamed = certificate(&authority, "roost.example", 4000);
+    let development = SelfSigned::generate().expect("made");
+    // The connection is accepted, but the server has no service for clients.
+    let accepted = "does not serve this call";
+    for (served, ca, expected) in [
+        (&valid, ca, accepted),
+        (&development, ca, "UnknownIssuer"),
+        (&expired, ca, "expired"),
+        (&misnamed, ca, "not valid for name"),
+        // The server's own certificate is in the file.
+        (&development, &development.certificate, accepted),
+        (&misnamed, &misnamed.certificate, accepted),
+        (&misnamed, &development.certificate, "UnknownIssuer"),
+    ] {
+        let reason = reason(dir.path(), served, ca).await;
+        assert!(reason.contains(expected), "{expected}: {reason}");
+    }
+}
+
+#[tokio::test]
+async fn a_file_without_authorities_is_refused() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("empty.pem");
+    fs::write(&file, "").expect("written");
+    for file in [file, dir.path().join("missing.pem")] {
+        let admin = Admin::new(vec!["https://127.0.0.1:1".to_owned()], "token");
+        let admin = admin.expect("a valid address");
+        let answer = admin.trust(Trust::File(file)).status().await;
+        assert!(matches!(answer, Err(AdminError::Invalid(_))));
+    }
+}
+
+/// Goal: a phone needs one round trip, and no slow arithmetic. Method: a client like those of browsers and phones, which can P-384, but
+/// begins with X25519.
+#[tokio::test]
+async fn a_handshake_takes_one_round_trip() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let files = SelfSigned::generate().expect("made");
+    let (chain, key) = (dir.path().join("tls.crt"), dir.path().join("tls.key"));
+    fs::write(&chain, &files.certificate).expect("written");
+    fs::write(&key, &files.key).expect("written");
+    let certificate = Certificate::load(chain, key, &[]).await.expect("loaded");
+    #[expect(deprecated, reason = "ring has no post-quantum algorithms yet")]
+    let mut provider = ring::default_provider();
+    provider.kx_groups = vec![kx_group::X25519, kx_group::SECP384R1];
+    let client = ClientConfig::builder_with_provider(Arc::new(provider));
+    let client = client
+        .with_safe_default_protocol_versions()
+        .expect("supported");
+    let client = client
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::clone(&certificate) as _);
+    let client = Arc::new(client.with_no_client_auth());
+    let name = "localhost".try_into().expect("a name");
+    let (client, _) = handshake(client, certificate.server_config(&[]), name)
+        .await
+        .expect("accepted");
+    assert_eq!(client.handshake_kind(), Some(HandshakeKind::Full));
+    let group = client.negotiated_key_exchange_group().expect("exchanged");
+    assert_eq!(group.name(), NamedGroup::X25519);
+}

@@ -1,0 +1,227 @@
+//! Tickets with which clients resume TLS sessions (RFC 8446, section 2.2). A client that connects again shows its last ticket, and
+//! neither side needs the certificate. Any node of the cluster can open the ticket, because the keys follow from the token.
+//!
+//! A ticket is good on the day of its issue and on the next one (UTC). A node whose clock is behind also opens those of tomorrow.
+//! Each ticket has a key of its own, so none is used for two of them.
+//!
+//! There are tickets for TLS 1.3 only. A resumed connection still exchanges new keys there, so a token that becomes known later
+//! opens no recorded connection. In TLS 1.2 it would.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use ring::hkdf::Prk;
+use roost_base::config::Token;
+use rustls::ProtocolVersion;
+use rustls::server::ProducesTickets;
+
+use super::cluster::secret;
+
+const DAY_SECONDS: u32 = 86_400;
+/// Purpose of the key derivation (RFC 5869).
+const PURPOSE: &[u8] = b"session ticket";
+/// What a ticket begins with: the day since 1970, and random bytes. Its key follows from them.
+const HEAD_BYTES: usize = 4 + 16;
+
+/// Makes and opens the tickets of a cluster.
+#[derive(Debug)]
+pub(super) struct Tickets(Vec<Prk>);
+
+impl Tickets {
+    /// The first token makes tickets, and those of all are opened. Without any token no other node opens them.
+    pub(super) fn new(tokens: &[Token]) -> Self {
+        let secrets = tokens.iter().map(secret);
+        Self(match tokens {
+            [] => vec![secret(&Token::draw())],
+            _ => secrets.collect(),
+        })
+    }
+
+    fn seal(&self, today: u32, session: &[u8]) -> Option<Vec<u8>> {
+        if version(session)? != ProtocolVersion::TLSv1_3 {
+            return None;
+        }
+        let salt = rand::random::<[u8; HEAD_BYTES - 4]>();
+        let head = [&today.to_be_bytes()[..], &salt].concat();
+        let mut sealed = session.to_vec();
+        let sealing = key(self.0.first()?, &head)?;
+        let done = sealing.seal_in_place_append_tag(nonce(), Aad::empty(), &mut sealed);
+        done.ok()?;
+        Some([head, sealed].concat())
+    }
+
+    fn open(&self, today: u32, ticket: &[u8]) -> Option<Vec<u8>> {
+        let (head, sealed) = ticket.split_at_checked(HEAD_BYTES)?;
+        let day = u32::from_be_bytes(*head.first_chunk()?);
+        if day.abs_diff(today) > 1 {
+            return None;
+        }
+        self.0.iter().find_map(|secret| {
+            let mut sealed = sealed.to_vec();
+            let opened = key(secret, head)?.open_in_place(nonce(), Aad::empty(), &mut sealed);
+            opened.ok().map(|session| session.to_vec())
+        })
+    }
+}
+
+impl ProducesTickets for Tickets {
+    fn enabled(&self) -> bool {
+        true
+    }
+
+    fn lifetime(&self) -> u32 {
+        DAY_SECONDS
+    }
+
+    fn encrypt(&self, session: &[u8]) -> Option<Vec<u8>> {
+        self.seal(today()?, session)
+    }
+
+    fn decrypt(&self, ticket: &[u8]) -> Option<Vec<u8>> {
+        self.open(today()?, ticket)
+    }
+}
+
+fn today() -> Option<u32> {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).ok()?;
+    u32::try_from(now.as_secs() / u64::from(DAY_SECONDS)).ok()
+}
+
+/// The key of the ticket that begins with `head`.
+fn key(secret: &Prk, head: &[u8]) -> Option<LessSafeKey> {
+    let info = [PURPOSE, head];
+    let key = secret.expand(&info, &AES_256_GCM).ok()?;
+    Some(LessSafeKey::new(UnboundKey::from(key)))
+}
+
+/// The same for all tickets, because no two have the same key.
+fn nonce() -> Nonce {
+    Nonce::assume_unique_for_key([0; 12])
+}
+
+/// The version of TLS of a session as rustls encodes it, behind the server's name if the client gave one.
+fn version(session: &[u8]) -> Option<ProtocolVersion> {
+    let rest = match session {
+        [0, rest @ ..] => rest,
+        [1, length, rest @ ..] => rest.get(usize::from(*length)..)?,
+        _ => return None,
+    };
+    let version = u16::from_be_bytes(*rest.first_chunk()?);
+    Some(ProtocolVersion::from(version))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use rustls::pki_types::ServerName;
+    use rustls::version::{TLS12, TLS13};
+    use rustls::{ClientConfig, HandshakeKind, ServerConfig, SupportedProtocolVersion};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+    use super::super::development::SelfSigned;
+    use super::super::public::Certificate;
+    use super::super::testing::client;
+    use super::*;
+
+    /// A session of TLS 1.3 without a name, as far as tickets look into it.
+    const SESSION: [u8; 4] = [0, 3, 4, 7];
+
+    fn tickets<const N: usize>(tokens: [&str; N]) -> Tickets {
+        Tickets::new(&tokens.map(Token::from))
+    }
+
+    #[test]
+    fn a_ticket_is_good_today_and_tomorrow_for_every_node() {
+        let (one, other) = (tickets(["a"]), tickets(["a"]));
+        let ticket = one.seal(100, &SESSION).expect("sealed");
+        for (today, is_good) in [
+            (98, false),
+            (99, true),
+            (100, true),
+            (101, true),
+            (102, false),
+        ] {
+            let opened = other.open(today, &ticket);
+            assert_eq!(opened.is_some(), is_good, "{today}");
+        }
+        assert_eq!(other.open(100, &ticket).as_deref(), Some(&SESSION[..]));
+        assert_ne!(one.seal(100, &SESSION), one.seal(100, &SESSION));
+    }
+
+    #[test]
+    fn only_whole_tickets_of_the_own_cluster_are_opened() {
+        let ticket = tickets(["a"]).seal(100, &SESSION).expect("sealed");
+        assert_eq!(tickets(["b"]).open(100, &ticket), None);
+        assert_eq!(tickets([]).open(100, &ticket), None);
+        assert!(
+            tickets(["b", "a"]).open(100, &ticket).is_some(),
+            "the token is being changed"
+        );
+        for length in 0..ticket.len() {
+            assert_eq!(tickets(["a"]).open(100, &ticket[..length]), None);
+        }
+        for at in 0..ticket.len() {
+            let mut changed = ticket.clone();
+            changed[at] ^= 1;
+            assert_eq!(tickets(["a"]).open(100, &changed), None, "byte {at}");
+        }
+    }
+
+    /// A node's listener, with this certificate.
+    async fn node(files: &SelfSigned, tokens: &[Token]) -> (Arc<Certificate>, Arc<ServerConfig>) {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (chain, key) = (dir.path().join("tls.crt"), dir.path().join("tls.key"));
+        std::fs::write(&chain, &files.certificate).expect("written");
+        std::fs::write(&key, &files.key).expect("written");
+        let certificate = Certificate::load(chain, key, tokens).await.expect("loaded");
+        let config = certificate.server_config(&["h2"]);
+        (certificate, config)
+    }
+
+    /// Connects, and reads a byte: the ticket comes before it.
+    async fn connect(client: &Arc<ClientConfig>, server: &Arc<ServerConfig>) -> HandshakeKind {
+        let (near, far) = tokio::io::duplex(1 << 16);
+        let name = ServerName::try_from("roost.example").expect("a name");
+        let served = async {
+            let accepted = TlsAcceptor::from(Arc::clone(server)).accept(far).await;
+            accepted.expect("accepted").write_all(b"!").await
+        };
+        let connected = async {
+            let connecting = TlsConnector::from(Arc::clone(client)).connect(name, near);
+            let mut stream = connecting.await.expect("connected");
+            stream.read_u8().await.expect("a byte");
+            stream
+                .get_ref()
+                .1
+                .handshake_kind()
+                .expect("after the handshake")
+        };
+        let (served, kind) = tokio::join!(served, connected);
+        served.expect("written");
+        kind
+    }
+
+    /// After an update all clients connect again, most of them to other nodes than before.
+    #[tokio::test]
+    async fn a_client_resumes_its_session_at_another_node() {
+        let files = SelfSigned::generate().expect("made");
+        let (ours, theirs) = ([Token::from("a")], [Token::from("b")]);
+        let (certificate, first) = node(&files, &ours).await;
+        let (_, second) = node(&files, &ours).await;
+        let (_, stranger) = node(&files, &theirs).await;
+        let client = |version: &'static SupportedProtocolVersion| {
+            let client = client(version).dangerous();
+            let trusting = client.with_custom_certificate_verifier(Arc::clone(&certificate) as _);
+            Arc::new(trusting.with_no_client_auth())
+        };
+        let new = client(&TLS13);
+        assert_eq!(connect(&new, &first).await, HandshakeKind::Full);
+        assert_eq!(connect(&new, &second).await, HandshakeKind::Resumed);
+        assert_eq!(connect(&new, &stranger).await, HandshakeKind::Full);
+        let old = client(&TLS12);
+        assert_eq!(connect(&old, &first).await, HandshakeKind::Full);
+        assert_eq!(connect(&old, &second).await, HandshakeKind::Full);
+    }
+}

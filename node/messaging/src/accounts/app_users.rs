@@ -1,0 +1,179 @@
+//! The users of an app: they log in with tokens that the app's backend signs, and its services make and suspend them.
+
+use std::time::Duration;
+
+use roost_base::app_ids;
+use roost_base::auth::jwt::Claims;
+use roost_base::auth::{DeviceKey, jwt};
+use roost_base::types::{UserId, check_device_name};
+use roost_client::clean_name;
+use roost_cluster::router::client_errors;
+use roost_proto::accounts::{TokenLoginRequest, TokenLoginResponse};
+use roost_proto::storage::{AddAppUser, Suspend, TokenDevice, command};
+use roost_proto::v1::{Code, Error};
+use roost_state::shard::{TOKEN_LIFE_MAX_MS, check_expiry};
+
+use super::contacts::NAME_BYTES_MAX;
+use super::{Accounts, Identity, invalid};
+use crate::limiter::Caller;
+
+/// How long a key that the app has withdrawn is still accepted.
+const KEYS_AGE_MAX: Duration = Duration::from_secs(60);
+
+/// How long before the beginning of its life a token is accepted, because the backend's clock may be ahead.
+const EARLY_MS: u64 = 60 * 1000;
+
+impl Accounts {
+    /// Adds a device for the user that a token names, and creates the account at its first login.
+    ///
+    /// # Errors
+    /// `NO_SIGN_UP` without `app.keys`; `UNAUTHENTICATED` for a token that is expired, foreign or unsigned; `FORBIDDEN` for one that has
+    /// added another device; `INVALID`, `SUSPENDED`, `ALREADY_EXISTS` for the device's name, `TOO_MANY_REQUESTS`, `UNAVAILABLE`.
+    pub async fn token_login(
+        &self,
+        request: TokenLoginRequest,
+    ) -> Result<TokenLoginResponse, Error> {
+        check_device_name(&request.device_name).map_err(invalid)?;
+        let key = DeviceKey::parse(&request.key).map_err(invalid)?;
+        let claims = self.claims(&request.token).await?;
+        let expires_ms = login_deadline(&claims, (self.router.context.wall)())?;
+        let user = app_ids::user(&claims.subject).map_err(invalid)?;
+        let command = command::Command::AddAppUser(AddAppUser {
+            user: user.to_string(),
+            name: shown_name(&claims.name),
+            device: Some(TokenDevice {
+                name: request.device_name,
+                key_hash: key.hash().as_bytes().to_vec().into(),
+                token_hash: claims.hash.as_bytes().to_vec().into(),
+                expires_ms,
+            }),
+        });
+        let added = self.add(Caller::User(user.clone()), &user, command).await?;
+        Ok(TokenLoginResponse {
+            user: user.to_string(),
+            device: added.device,
+            incarnation: added.incarnation,
+        })
+    }
+
+    /// Creates the account of one of the app's users, so that messages wait there for the first login. An empty `name`, and no word about
+    /// a suspension, leave these as they are.
+    ///
+    /// # Errors
+    /// Refusals of the shard.
+    pub async fn put_app_user(
+        &self,
+        user: &UserId,
+        name: &str,
+        suspended: Option<bool>,
+    ) -> Result<(), Error> {
+        let add = command::Command::AddAppUser(AddAppUser {
+            user: user.to_string(),
+            name: shown_name(name),
+            device: None,
+        });
+        self.propose(Caller::Trusted, user, add).await?;
+        let Some(suspended) = suspended else {
+            return Ok(());
+        };
+        let suspend = command::Command::Suspend(Suspend {
+            user: user.to_string(),
+            suspended,
+        });
+        self.propose(Caller::Trusted, user, suspend).await
+    }
+
+    /// A user for whom the cluster itself acts.
+    pub(super) fn without_device(&self, user: UserId) -> Identity {
+        Identity {
+            shard: self.router.shard_of(&user),
+            user,
+            device: 0,
+            has_password: false,
+        }
+    }
+
+    async fn claims(&self, token: &str) -> Result<Claims, Error> {
+        let app = &self.router.context.config.app;
+        if app.keys.is_empty() {
+            let why = "this server has no login by token; its administrator sets app.keys";
+            return Err(client_errors::last(Code::NoSignUp, why));
+        }
+        let check = async |age_max| {
+            let reading = self.app_keys.read(age_max).await;
+            let claims = reading.keys.check(token, &app.audience, &app.issuer);
+            (claims, reading.has_failed)
+        };
+        let checked = match check(KEYS_AGE_MAX).await {
+            // The app may have a new key.
+            (Err(jwt::Error::Signature), _) => check(Duration::ZERO).await,
+            checked => checked,
+        };
+        match checked {
+            (Err(jwt::Error::Signature), true) => {
+                let why = "this node cannot read the keys of the app; its log says why";
+                Err(client_errors::retryable(Code::Unavailable, why, 0))
+            }
+            (claims, _) => claims.map_err(|error| unauthenticated(&error.to_string())),
+        }
+    }
+}
+
+/// Returns until when a token may add a device: 10 minutes after it was issued, at the latest. The
+/// shard checks this again by its own time, and remembers the token for that long.
+fn login_deadline(claims: &Claims, now_ms: u64) -> Result<u64, Error> {
+    let issued_ms = claims.issued_ms;
+    if claims.begins_ms.max(issued_ms.unwrap_or(0)) > now_ms + EARLY_MS {
+        return Err(unauthenticated("the token is not valid yet"));
+    }
+    let fresh_until_ms = issued_ms.map_or(u64::MAX, |ms| ms + TOKEN_LIFE_MAX_MS);
+    if fresh_until_ms <= now_ms && now_ms < claims.expires_ms {
+        let why = "the token was issued more than 10 minutes ago; refresh it";
+        return Err(unauthenticated(why));
+    }
+    let deadline_ms = claims.expires_ms.min(fresh_until_ms);
+    check_expiry(deadline_ms, now_ms)?;
+    Ok(deadline_ms)
+}
+
+/// A name of the app as profiles can have it. A name that is too long is cut, because it must not keep its user out.
+fn shown_name(name: &str) -> String {
+    let mut name = clean_name(name).replace(char::is_control, " ");
+    name.truncate(name.floor_char_boundary(NAME_BYTES_MAX));
+    name
+}
+
+fn unauthenticated(why: &str) -> Error {
+    client_errors::last(Code::Unauthenticated, why)
+}
+
+#[cfg(test)]
+mod tests {
+    use roost_base::auth::Hash;
+
+    use super::*;
+
+    #[test]
+    fn a_token_logs_in_for_ten_minutes_at_most() {
+        let is_valid = |issued: Option<u64>, begins: u64, expires: u64| {
+            let claims = Claims {
+                subject: "42".to_owned(),
+                name: String::new(),
+                issued_ms: issued.map(|seconds| seconds * 1000),
+                begins_ms: begins * 1000,
+                expires_ms: expires * 1000,
+                hash: Hash::of(b""),
+            };
+            login_deadline(&claims, 10_000 * 1000).is_ok()
+        };
+        assert!(is_valid(Some(9_500), 9_500, 10_100));
+        assert!(is_valid(Some(10_030), 10_030, 10_630), "a clock is ahead");
+        assert!(!is_valid(Some(9_400), 0, 10_000), "it has expired");
+        assert!(!is_valid(Some(7_000), 0, 10_100), "the end of a long life");
+        assert!(is_valid(Some(9_401), 0, 99_000), "a long life has begun");
+        assert!(!is_valid(Some(9_400), 0, 99_000));
+        assert!(!is_valid(Some(10_100), 0, 99_000), "issued in the future");
+        assert!(!is_valid(None, 0, 11_000));
+        assert!(!is_valid(None, 10_100, 10_200));
+    }
+}

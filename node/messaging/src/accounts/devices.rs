@@ -1,0 +1,264 @@
+//! What a device may read and change about its account. The caller has logged in.
+
+use std::ops::RangeInclusive;
+
+use roost_base::auth::{Hash, PasswordKeys};
+use roost_base::types::{UserId, check_device_name};
+use roost_cluster::router::client_errors;
+use roost_proto::accounts::{
+    AccountDevice, AddPasswordDeviceRequest, BlockedList, DeleteAccountRequest, DeviceList,
+    LinkCode, PasswordDevice, RemoveDeviceRequest, RenameDeviceRequest, SetBlockedRequest,
+    SetPushTargetRequest, SetRegistrationLockRequest,
+};
+use roost_proto::peer::{AccountState, ReadAccount, shard_request, shard_response};
+use roost_proto::storage::{
+    AddDevice, CreateLink, RemoveAccount, RemoveDevice, RenameDevice, SetBlocked, SetLock, SetPush,
+    command,
+};
+use roost_proto::v1::{Code, Error};
+use roost_state::shard::LINK_VALID_MS;
+
+use super::{Accounts, Identity, draw_text, ephemeral, invalid, unexpected};
+use crate::limiter::Caller;
+use crate::push;
+
+/// 60 random bits: a new device has only minutes to enter the code.
+const LINK_CODE_LETTERS: usize = 12;
+/// At least 128 random bits, so that nobody can guess the password from its hash.
+const PASSWORD_LETTERS: usize = 26;
+/// Length of a registration lock, in characters.
+const LOCK_LETTERS: RangeInclusive<usize> = 6..=64;
+
+impl Accounts {
+    /// Draws a code with which a new device can join the account. An earlier code is no longer valid.
+    ///
+    /// # Errors
+    /// Refusals of the shard.
+    pub async fn create_link_code(&self, by: &Identity) -> Result<LinkCode, Error> {
+        let code = draw_text(LINK_CODE_LETTERS);
+        let hash = self.secret().code_hash(by.user.as_str(), &code);
+        let command = command::Command::CreateLink(CreateLink {
+            user: by.user.to_string(),
+            by_device: by.device,
+            code_hash: hash.to_vec().into(),
+        });
+        self.change(by, command).await?;
+        Ok(LinkCode {
+            code,
+            valid_ms: LINK_VALID_MS,
+        })
+    }
+
+    /// Adds a device that logs in with a password, and returns the password. Only its hash is kept.
+    ///
+    /// # Errors
+    /// `INVALID`, `ALREADY_EXISTS`, `TOO_MANY_DEVICES`.
+    pub async fn add_password_device(
+        &self,
+        by: &Identity,
+        request: AddPasswordDeviceRequest,
+    ) -> Result<PasswordDevice, Error> {
+        check_device_name(&request.device_name).map_err(invalid)?;
+        let password = draw_text(PASSWORD_LETTERS);
+        let keys = PasswordKeys::of(by.user.as_str(), &password);
+        let command = command::Command::AddDevice(AddDevice {
+            user: by.user.to_string(),
+            name: request.device_name,
+            key_hash: Hash::of(&keys.client).as_bytes().to_vec().into(),
+            server_key: keys.server.to_vec().into(),
+            by_device: by.device,
+            has_password: true,
+            ..AddDevice::default()
+        });
+        let added = self.add(by.caller(), &by.user, command).await?;
+        Ok(PasswordDevice {
+            device: added.device,
+            password,
+        })
+    }
+
+    /// The devices of the account.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE` if the shard does not answer.
+    pub async fn list_devices(&self, by: &Identity) -> Result<DeviceList, Error> {
+        let account = self.read(by).await?;
+        let devices = account.devices.into_iter().map(|device| AccountDevice {
+            device: device.device,
+            name: device.name,
+            is_caller: device.device == by.device,
+            has_password: device.has_password,
+            seen_day: device.seen_day,
+        });
+        Ok(DeviceList {
+            devices: devices.collect(),
+            has_registration_lock: account.has_registration_lock,
+        })
+    }
+
+    /// Renames a device of the account.
+    ///
+    /// # Errors
+    /// `INVALID`, `NOT_FOUND`, `ALREADY_EXISTS`.
+    pub async fn rename_device(
+        &self,
+        by: &Identity,
+        request: RenameDeviceRequest,
+    ) -> Result<(), Error> {
+        check_device_name(&request.new_name).map_err(invalid)?;
+        let command = command::Command::RenameDevice(RenameDevice {
+            user: by.user.to_string(),
+            name: request.name,
+            new_name: request.new_name,
+            by_device: by.device,
+        });
+        self.change(by, command).await
+    }
+
+    /// Lets a push service wake the calling device when a message waits for it, or ends that.
+    ///
+    /// # Errors
+    /// `INVALID` if this node does not call the service, or the token cannot be one.
+    pub async fn set_push_target(
+        &self,
+        by: &Identity,
+        request: SetPushTargetRequest,
+    ) -> Result<(), Error> {
+        let settings = &self.router.context.config.push;
+        push::check(settings, request.service(), &request.token).map_err(invalid)?;
+        let command = command::Command::SetPush(SetPush {
+            user: by.user.to_string(),
+            by_device: by.device,
+            service: request.service,
+            token: request.token,
+        });
+        self.change(by, command).await
+    }
+
+    /// Removes a device of the account. Succeeds if it does not exist.
+    ///
+    /// # Errors
+    /// Refusals of the shard.
+    pub async fn remove_device(
+        &self,
+        by: &Identity,
+        request: RemoveDeviceRequest,
+    ) -> Result<(), Error> {
+        let command = command::Command::RemoveDevice(RemoveDevice {
+            user: by.user.to_string(),
+            name: request.name,
+            by_device: by.device,
+        });
+        self.change(by, command).await
+    }
+
+    /// Blocks another user, who then sees this user offline, or ends the block.
+    ///
+    /// # Errors
+    /// `INVALID`, and refusals of the shard.
+    pub async fn set_blocked(
+        &self,
+        by: &Identity,
+        request: SetBlockedRequest,
+    ) -> Result<(), Error> {
+        let peer = UserId::parse(&request.user).map_err(invalid)?;
+        let command = command::Command::SetBlocked(SetBlocked {
+            user: by.user.to_string(),
+            by_device: by.device,
+            peer: peer.to_string(),
+            blocked: request.blocked,
+        });
+        self.change(by, command).await?;
+        if request.blocked {
+            let devices = self.read(by).await?.devices;
+            let devices = devices.iter().map(|device| device.device);
+            ephemeral::appear_offline(&self.router, by, devices.collect(), &peer).await;
+        }
+        Ok(())
+    }
+
+    /// The users that the account has blocked.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE` if the shard does not answer.
+    pub async fn list_blocked(&self, by: &Identity) -> Result<BlockedList, Error> {
+        let users = self.read(by).await?.blocked;
+        Ok(BlockedList { users })
+    }
+
+    /// Sets or removes the code that a registration of the phone number needs besides the PIN.
+    ///
+    /// # Errors
+    /// `INVALID`; `LOCKED` if the current code is missing or wrong.
+    pub async fn set_registration_lock(
+        &self,
+        by: &Identity,
+        request: SetRegistrationLockRequest,
+    ) -> Result<(), Error> {
+        let length = request.lock.chars().count();
+        if length != 0 && !LOCK_LETTERS.contains(&length) {
+            return Err(invalid("a registration lock has 6 to 64 characters"));
+        }
+        let command = command::Command::SetLock(SetLock {
+            user: by.user.to_string(),
+            by_device: by.device,
+            lock_hash: self.code_hash(by, &request.lock),
+            current_hash: self.code_hash(by, &request.current),
+        });
+        self.change(by, command).await
+    }
+
+    /// Erases the account.
+    ///
+    /// # Errors
+    /// `INVALID` if the request names another user; `LOCKED` if the code of the registration lock is missing or wrong.
+    pub async fn delete_account(
+        &self,
+        by: &Identity,
+        request: DeleteAccountRequest,
+    ) -> Result<(), Error> {
+        if request.user != by.user.as_str() {
+            return Err(invalid("the request names another user than the caller"));
+        }
+        let command = command::Command::RemoveAccount(RemoveAccount {
+            current_hash: self.code_hash(by, &request.lock),
+            user: request.user,
+            by_device: by.device,
+        });
+        self.change(by, command).await
+    }
+
+    /// The hash of a code that a person has entered; empty for none.
+    fn code_hash(&self, by: &Identity, code: &str) -> bytes::Bytes {
+        match code {
+            "" => bytes::Bytes::new(),
+            code => {
+                let hash = self.secret().code_hash(by.user.as_str(), code);
+                hash.to_vec().into()
+            }
+        }
+    }
+
+    async fn read(&self, by: &Identity) -> Result<AccountState, Error> {
+        let account = self.account(by.caller(), &by.user).await?;
+        let account = Some(account).filter(|it| it.exists);
+        account.ok_or_else(|| {
+            client_errors::last(Code::NotFound, "the account was removed a moment ago")
+        })
+    }
+
+    /// An account as its shard has it. Empty if there is none.
+    pub(super) async fn account(
+        &self,
+        caller: Caller,
+        user: &UserId,
+    ) -> Result<AccountState, Error> {
+        let request = shard_request::Request::ReadAccount(ReadAccount {
+            user: user.to_string(),
+        });
+        match self.ask(caller, user, request).await? {
+            shard_response::Response::Account(account) => Ok(account),
+            _ => Err(unexpected()),
+        }
+    }
+}

@@ -1,0 +1,218 @@
+//! Login, apart from any protocol: a credential becomes an identity.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use roost_base::admission::Budget;
+use roost_base::auth::SECRET_BYTES;
+use roost_base::types::{ShardId, UserId};
+use roost_cluster::listener::Connection;
+use roost_cluster::router::client_errors;
+use roost_proto::peer::{Authenticate, Authenticated, shard_request, shard_response};
+use roost_proto::storage::Device;
+use roost_proto::v1::{Code, Error};
+
+use super::{Accounts, invalid, unexpected};
+use crate::limiter::{Caller, Origin};
+
+/// What a client sends to prove which device it is.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Credential {
+    /// The user's id; not checked yet.
+    pub user: String,
+    /// The device's number; 0 for the device that has this key.
+    pub device: u32,
+    /// The device's key.
+    pub key: Bytes,
+}
+
+/// A device that has proved who it is.
+#[derive(Clone, Debug)]
+pub struct Identity {
+    /// The user.
+    pub user: UserId,
+    /// The number of the user's device.
+    pub device: u32,
+    /// The user's shard.
+    pub shard: ShardId,
+    /// The device logs in with a password and cannot manage the account.
+    pub has_password: bool,
+}
+
+impl Identity {
+    /// Returns the payer for this device's requests. Device 0 is the cluster acting for the user.
+    #[must_use]
+    pub fn caller(&self) -> Caller {
+        match self.device {
+            0 => Caller::Trusted,
+            _ => Caller::User(self.user.clone()),
+        }
+    }
+
+    /// Returns the identity with which the cluster acts for this user, free of charge.
+    #[must_use]
+    pub fn without_device(&self) -> Self {
+        Self {
+            device: 0,
+            ..self.clone()
+        }
+    }
+}
+
+impl Credential {
+    /// Reads an `authorization` header: `Basic`, and the base64 of `USER/DEVICE:KEY`, with the key in base64.
+    #[must_use]
+    pub fn from_header(header: &str) -> Option<Self> {
+        let (scheme, text) = header.split_once(' ')?;
+        if !scheme.eq_ignore_ascii_case("basic") {
+            return None;
+        }
+        let text = String::from_utf8(STANDARD.decode(text.trim()).ok()?).ok()?;
+        let (device, key) = text.split_once(':')?;
+        let (user, device) = device.split_once('/')?;
+        Some(Self {
+            user: user.to_owned(),
+            device: device.parse().ok()?,
+            key: STANDARD.decode(key).ok()?.into(),
+        })
+    }
+}
+
+impl Accounts {
+    /// Checks a device's credential. A failed login counts for the limit of its network address, a successful one does not.
+    ///
+    /// # Errors
+    /// `UNAUTHENTICATED`, or another reason why the device may not log in; `TOO_MANY_REQUESTS` for a wrong key after too many
+    /// failed logins; `UNAVAILABLE` if the shard does not answer.
+    pub async fn log_in(
+        &self,
+        connection: &Connection,
+        credential: Credential,
+    ) -> Result<(Identity, Authenticated), Error> {
+        let login = self
+            .log_in_from(self.origin(connection), credential)
+            .await?;
+        connection.has_logged_in();
+        Ok(login)
+    }
+
+    pub(super) async fn log_in_from(
+        &self,
+        origin: Origin,
+        credential: Credential,
+    ) -> Result<(Identity, Authenticated), Error> {
+        let user = UserId::parse(&credential.user).map_err(invalid)?;
+        if credential.key.len() != SECRET_BYTES {
+            self.count_failed_login(origin).await;
+            return Err(client_errors::last(
+                Code::Unauthenticated,
+                "a device key is 32 bytes",
+            ));
+        }
+        let caller = Caller::Network(origin);
+        let request = shard_request::Request::Authenticate(Authenticate {
+            user: credential.user,
+            device: credential.device,
+            key: credential.key,
+            // Others behind the same address may have the right key.
+            is_suspect: self.limiter.check(&caller, Budget::FailedLogins).is_err(),
+        });
+        let shard_response::Response::Authenticated(known) =
+            self.ask(caller, &user, request).await?
+        else {
+            return Err(unexpected());
+        };
+        if let Some(error) = known.error {
+            if error.code() == Code::Unauthenticated {
+                self.count_failed_login(origin).await;
+            }
+            return Err(error);
+        }
+        let identity = Identity {
+            shard: self.router.shard_of(&user),
+            user,
+            device: known.device,
+            has_password: known.has_password,
+        };
+        Ok((identity, known))
+    }
+
+    pub(super) async fn count_failed_login(&self, origin: Origin) {
+        // A spent budget takes effect at the next login.
+        let caller = Caller::Network(origin);
+        drop(self.limiter.charge(&caller, Budget::FailedLogins, 1).await);
+    }
+
+    /// The devices of a user that log in with a password, for edges whose clients do not send it. None for an unknown user.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE` if the shard does not answer.
+    pub async fn devices_with_password(
+        &self,
+        connection: &Connection,
+        user: &str,
+    ) -> Result<Vec<Device>, Error> {
+        let Ok(user) = UserId::parse(user) else {
+            return Ok(Vec::new());
+        };
+        let mut devices = self.account(self.network(connection), &user).await?.devices;
+        devices.retain(|device| !device.server_key.is_empty());
+        Ok(devices)
+    }
+
+    /// As [`Accounts::log_in`], for a call that manages the account.
+    ///
+    /// # Errors
+    /// As [`Accounts::log_in`]; `FORBIDDEN` for a device that logs in with a password.
+    pub async fn log_in_manager(
+        &self,
+        connection: &Connection,
+        credential: Credential,
+    ) -> Result<Identity, Error> {
+        let (identity, _) = self.log_in(connection, credential).await?;
+        if identity.has_password {
+            let why = "a device that logs in with a password cannot manage the account";
+            Err(client_errors::last(Code::Forbidden, why))
+        } else {
+            Ok(identity)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn header(scheme: &str, text: &str) -> String {
+        format!("{scheme} {}", STANDARD.encode(text))
+    }
+
+    #[test]
+    fn a_header_names_the_device_and_its_key() {
+        let key = STANDARD.encode([0xfb; 32]);
+        let text = format!("+4915100000001/7:{key}");
+        for scheme in ["Basic", "basic"] {
+            let credential = Credential::from_header(&header(scheme, &text)).expect("a credential");
+            assert_eq!(credential.user, "+4915100000001");
+            assert_eq!(
+                (credential.device, &credential.key[..]),
+                (7, &[0xfb; 32][..])
+            );
+        }
+    }
+
+    #[test]
+    fn other_headers_are_no_credential() {
+        for wrong in [
+            header("Bearer", "a/1:AAAA"),
+            header("Basic", "a:AAAA"),
+            header("Basic", "a/x:AAAA"),
+            header("Basic", "a/1"),
+            header("Basic", "a/1:?"),
+            "Basic ?".to_owned(),
+            "Basic".to_owned(),
+        ] {
+            assert!(Credential::from_header(&wrong).is_none(), "{wrong}");
+        }
+    }
+}

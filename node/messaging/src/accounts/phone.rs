@@ -1,0 +1,167 @@
+//! Phone numbers as people write them.
+
+use phonenumber::country::Id as Country;
+use phonenumber::metadata::DATABASE;
+use roost_base::types::UserId;
+use roost_proto::v1::Error;
+
+use super::invalid;
+
+/// Reads two letters of ISO 3166-1. The empty text is no country.
+pub(super) fn country(letters: &str) -> Result<Option<Country>, Error> {
+    if letters.is_empty() {
+        return Ok(None);
+    }
+    let country = letters.to_ascii_uppercase().parse();
+    let unknown = |_| invalid("a country is two letters of ISO 3166-1, like DE");
+    country.map(Some).map_err(unknown)
+}
+
+/// The main country with the calling code of a user's number. Countries that share a code, such as 1, write numbers in the same way.
+pub(super) fn country_of(user: &UserId) -> Option<Country> {
+    let digits = user.as_str().strip_prefix('+')?;
+    // No calling code is the beginning of another one.
+    let mut codes = (1..=3).filter_map(|length| digits.get(..length)?.parse().ok());
+    let countries = codes.find_map(|code| DATABASE.by_code(&code))?;
+    let main = countries.iter().find(|it| it.is_main_country_for_code());
+    main.or(countries.first())?.id().parse().ok()
+}
+
+/// Reads a number with its calling code, or as it is dialled in `country`, and returns it in the form of user ids (E.164). Returns
+/// `None` if its country has no numbers of this form. A number that is not assigned is accepted: this program's list of assigned
+/// numbers may be older than the number. The result, read again, is the same user.
+#[must_use]
+pub fn parse(text: &str, country: Option<Country>) -> Option<UserId> {
+    let user = parse_once(text, country)?;
+    // The library removes one of several leading zeros in each call.
+    let is_stable = user.as_str() == text || parse_once(user.as_str(), None)? == user;
+    is_stable.then_some(user)
+}
+
+fn parse_once(text: &str, country: Option<Country>) -> Option<UserId> {
+    // Copied numbers contain invisible characters, such as marks for the direction of text. These and spaces are ignored.
+    let is_kept = |letter: &char| letter.is_ascii() || letter.is_alphanumeric();
+    let text: String = text.chars().filter(is_kept).collect();
+    let text = text.trim();
+    let number = if text.starts_with('+') {
+        phonenumber::parse(None, text).ok()?
+    } else {
+        phonenumber::parse(Some(country?), text).ok()?
+    };
+    let code = number.country().code();
+    let national = one_form(code, number.national().to_string());
+    if number.extension().is_some() || !is_well_formed(code, &national) {
+        return None;
+    }
+    UserId::parse(&format!("+{code}{national}")).ok()
+}
+
+/// Two countries have, or had, a digit before mobile numbers that only callers from abroad dial. People write their numbers with and without
+/// it.
+fn one_form(code: u16, national: String) -> String {
+    const MEXICO: u16 = 52;
+    const ARGENTINA: u16 = 54;
+    match (code, national.len(), national.as_bytes().first()) {
+        (ARGENTINA, 10, Some(b'1'..=b'3')) => format!("9{national}"),
+        (MEXICO, 11, Some(b'1')) => national[1..].to_owned(),
+        _ => national,
+    }
+}
+
+/// Whether the number has the length and the first digits of numbers of its country.
+fn is_well_formed(code: u16, national: &str) -> bool {
+    // Several countries may share a calling code, such as 1.
+    let countries = DATABASE.by_code(&code);
+    let mut countries = countries.into_iter().flatten();
+    countries.any(|country| country.descriptors().general().is_match(national))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn user(text: &str) -> Option<String> {
+        parse(text, None).map(|user| user.to_string())
+    }
+
+    #[test]
+    fn a_number_has_one_form() {
+        for (text, wanted) in [
+            ("+4915100000001", "+4915100000001"),
+            (" +49 (0)151 0000-0001 ", "+4915100000001"),
+            ("+12025550100", "+12025550100"),
+            ("+1 (202) 555-0100", "+12025550100"),
+            ("+39 06 1234 5678", "+390612345678"),
+            (
+                "\u{2068}+49 151\u{200e} 0000\u{2011}0001\u{2069}",
+                "+4915100000001",
+            ),
+            // With the digit for callers from abroad, as at home, and without both.
+            ("+54 9 11 1234-5678", "+5491112345678"),
+            ("+54 11 15 1234-5678", "+5491112345678"),
+            ("+54 11 1234-5678", "+5491112345678"),
+            ("+52 1 55 1234 5678", "+525512345678"),
+            ("+52 55 1234 5678", "+525512345678"),
+        ] {
+            assert_eq!(user(text).as_deref(), Some(wanted), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_number_may_be_written_as_it_is_dialled_at_home() {
+        for (text, letters, wanted) in [
+            ("0151 0000 0001", "DE", "+4915100000001"),
+            ("151/00000001", "de", "+4915100000001"),
+            ("001 202 555 0100", "DE", "+12025550100"),
+            ("+1 202 555 0100", "DE", "+12025550100"),
+            ("(202) 555-0100", "US", "+12025550100"),
+            ("06 1234 5678", "IT", "+390612345678"),
+            ("07400 123456", "GB", "+447400123456"),
+        ] {
+            let user = parse(text, country(letters).ok().flatten());
+            assert_eq!(user.as_ref().map(UserId::as_str), Some(wanted), "{text}");
+        }
+        assert!(country("Germany").is_err());
+    }
+
+    #[test]
+    fn a_user_is_at_home_in_the_country_of_its_number() {
+        let home = |user| UserId::parse(user).ok().as_ref().and_then(country_of);
+        assert_eq!(home("+4915100000001"), Some(Country::DE));
+        assert_eq!(home("+12025550100"), Some(Country::US));
+        assert_eq!(home("billing"), None);
+    }
+
+    #[test]
+    fn other_text_is_no_number() {
+        for text in [
+            "",
+            "+",
+            "billing",
+            "015100000001",
+            "4915100000001",
+            "+49151",
+            "+1202555010",
+            "+999123456789",
+            "+12025550100 ext. 5",
+            "+598 00000400000000",
+        ] {
+            assert_eq!(user(text), None, "{text}");
+        }
+    }
+
+    /// Goal: the user id of a number never changes when it is read again. Method: the examples of all countries.
+    #[test]
+    fn every_country_keeps_its_numbers() {
+        let mut examples = 0;
+        for country in DATABASE.iter() {
+            let Some(national) = country.descriptors().mobile().and_then(|d| d.example()) else {
+                continue;
+            };
+            let number = format!("+{}{national}", country.country_code());
+            assert_eq!(user(&number).as_deref(), Some(&*number), "{}", country.id());
+            examples += 1;
+        }
+        assert!(examples > 200, "{examples}");
+    }
+}

@@ -1,0 +1,212 @@
+//! What users publish for the devices of others, such as public keys.
+
+use std::sync::Arc;
+
+use roost_base::types::UserId;
+use roost_proto::peer::{Published, ReadPublished, shard_request, shard_response};
+use roost_proto::storage::{Access, FanOut, Publish, Retract, TopicOptions, command};
+use roost_proto::v1::{Error, News, signal};
+use roost_state::shard::{TOPIC_DEFAULT, TOPIC_PRIVATE};
+
+use super::ephemeral::Audience;
+use super::{Accounts, Identity, invalid, unexpected};
+
+/// The news that a user's name or picture has changed. No topic has this name.
+pub const PROFILE: &str = "roost:profile";
+
+/// Bytes of the name of a topic or item.
+const NAME_BYTES_MAX: usize = 512;
+/// Bytes of an item.
+const ITEM_BYTES_MAX: usize = 96 * 1024;
+
+/// An item to publish.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Item {
+    /// The name of the topic.
+    pub topic: String,
+    /// Empty: only the topic's options are set.
+    pub id: String,
+    /// The content of the item, opaque to the server.
+    pub payload: String,
+}
+
+impl Accounts {
+    /// Publishes an item, or replaces it. `options` are those of its topic from now on; `None` leaves them.
+    ///
+    /// # Errors
+    /// `INVALID`, `QUEUE_FULL` if the user has published too much, and refusals of the shard.
+    pub async fn publish(
+        &self,
+        by: &Identity,
+        item: Item,
+        options: Option<TopicOptions>,
+    ) -> Result<(), Error> {
+        check_name(&item.topic)?;
+        check_name(&item.id)?;
+        if item.payload.len() > ITEM_BYTES_MAX {
+            return Err(invalid("an item has at most 96 KiB"));
+        }
+        let known = match options {
+            Some(_) => options,
+            None => self.topic_options(by, &item.topic).await?,
+        };
+        let news = News {
+            topic: item.topic.clone(),
+            item: item.id.clone(),
+            is_deleted: false,
+        };
+        let command = command::Command::Publish(Publish {
+            user: by.user.to_string(),
+            by_device: by.device,
+            topic: item.topic,
+            item: item.id,
+            payload: item.payload,
+            options,
+        });
+        self.change(by, command).await?;
+        if !news.item.is_empty() {
+            self.tell_news(by, news, known.unwrap_or(TOPIC_DEFAULT).access());
+        }
+        Ok(())
+    }
+
+    /// Deletes an item, or the whole topic if `item` is empty.
+    ///
+    /// # Errors
+    /// Refusals of the shard.
+    pub async fn retract(&self, by: &Identity, topic: String, item: String) -> Result<(), Error> {
+        check_name(&topic)?;
+        check_name(&item)?;
+        let Some(known) = self.topic_options(by, &topic).await? else {
+            return Ok(());
+        };
+        let news = News {
+            topic: topic.clone(),
+            item: item.clone(),
+            is_deleted: true,
+        };
+        let command = command::Command::Retract(Retract {
+            user: by.user.to_string(),
+            by_device: by.device,
+            topic,
+            item,
+        });
+        self.change(by, command).await?;
+        self.tell_news(by, news, known.access());
+        Ok(())
+    }
+
+    /// The options of one of the user's own topics. `None` if there is no such topic.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE` if the shard does not answer.
+    pub async fn topic_options(
+        &self,
+        by: &Identity,
+        topic: &str,
+    ) -> Result<Option<TopicOptions>, Error> {
+        let wanted = ReadPublished {
+            topics: vec![topic.to_owned()],
+            // No item has an empty id.
+            items: vec![String::new()],
+            ..ReadPublished::default()
+        };
+        let published = self.published(by, &by.user, wanted).await?;
+        let mut topics = published.topics.into_iter();
+        Ok(topics.next().and_then(|topic| topic.options))
+    }
+
+    /// What a user has published, as far as the caller may read it.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE` if the user's shard does not answer.
+    pub async fn published(
+        &self,
+        by: &Identity,
+        user: &UserId,
+        wanted: ReadPublished,
+    ) -> Result<Published, Error> {
+        let request = shard_request::Request::ReadPublished(ReadPublished {
+            user: user.to_string(),
+            by: by.user.to_string(),
+            ..wanted
+        });
+        match self.ask(by.caller(), user, request).await? {
+            shard_response::Response::Published(published) => Ok(published),
+            shard_response::Response::NoAccount(_) => Ok(Published::default()),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Stores a note of a device for itself, in one of the topics for notes. An empty text deletes it.
+    ///
+    /// # Errors
+    /// `INVALID` if the note is too long, and refusals of the shard.
+    pub async fn set_note(&self, by: &Identity, topic: &str, text: String) -> Result<(), Error> {
+        let (user, item) = (by.user.to_string(), by.device.to_string());
+        let topic = topic.to_owned();
+        let command = if text.is_empty() {
+            command::Command::Retract(Retract {
+                user,
+                by_device: by.device,
+                topic,
+                item,
+            })
+        } else {
+            command::Command::Publish(Publish {
+                user,
+                by_device: by.device,
+                topic,
+                item,
+                payload: text,
+                options: Some(TOPIC_PRIVATE),
+            })
+        };
+        // The server decides when notes are written.
+        self.change(&by.without_device(), command).await
+    }
+
+    /// The device's note for itself. Empty if there is none.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE` if the shard does not answer.
+    pub async fn note(&self, by: &Identity, topic: &str) -> Result<String, Error> {
+        let wanted = ReadPublished {
+            topics: vec![topic.to_owned()],
+            items: vec![by.device.to_string()],
+            ..ReadPublished::default()
+        };
+        let published = self.published(by, &by.user, wanted).await?;
+        let mut items = published.topics.into_iter().flat_map(|topic| topic.items);
+        Ok(items.next().map_or_else(String::new, |item| item.payload))
+    }
+
+    /// Tells the connected devices of all users who may read the news, in the background. While the
+    /// user's fan-out rate is in debt, the signals are dropped.
+    pub(super) fn tell_news(&self, by: &Identity, news: News, access: Access) {
+        let (router, by) = (Arc::clone(&self.router), by.clone());
+        let (limiter, user) = (Arc::clone(&self.limiter), by.user.clone());
+        let stopping = router.context.shutdown.clone();
+        let telling = async move {
+            let Some(audience) = Audience::of(&router, &by).await else {
+                return FanOut::default();
+            };
+            let audience = match access {
+                Access::Owner | Access::Unspecified => audience.alone(),
+                Access::Contacts | Access::Everybody => audience,
+            };
+            let news = signal::Signal::News(news);
+            audience.tell(&router, &by, &news, false).await
+        };
+        let telling = async move { drop(limiter.broadcast(&user, telling).await) };
+        tokio::spawn(async move { stopping.run_until_cancelled(telling).await });
+    }
+}
+
+fn check_name(name: &str) -> Result<(), Error> {
+    if name.len() <= NAME_BYTES_MAX && !name.contains(char::is_control) {
+        Ok(())
+    } else {
+        Err(invalid("this name of a topic or item is not allowed"))
+    }
+}

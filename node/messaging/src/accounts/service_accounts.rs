@@ -1,0 +1,131 @@
+//! Services: accounts that programs use with a token, and whose messages go to a webhook.
+
+use futures::future::join_all;
+use roost_base::admission::Budget;
+use roost_base::auth::Hash;
+use roost_base::types::UserId;
+use roost_cluster::listener::Connection;
+use roost_cluster::router::client_errors;
+use roost_proto::admin::ChangeServiceResponse;
+use roost_proto::storage::{ChangeService, Read, Right, Service, ServiceChange, command};
+use roost_proto::v1::{Code, Error, ReadMark};
+
+use super::{Accounts, Credential, Identity};
+use crate::limiter::{Caller, too_many};
+
+/// Advised pause after too many wrong tokens from one network.
+const WRONG_TOKENS_PAUSE: std::time::Duration = std::time::Duration::from_secs(10);
+
+impl Accounts {
+    /// Checks the token of a service, `SERVICE.SECRET`, and one of its rights. Wrong tokens count like failed logins.
+    ///
+    /// # Errors
+    /// `UNAUTHENTICATED`, `FORBIDDEN` without the right, `SUSPENDED`, `TOO_MANY_REQUESTS` after too many wrong tokens from this network,
+    /// `UNAVAILABLE` if the service's shard does not answer.
+    pub async fn log_in_service(
+        &self,
+        connection: &Connection,
+        token: &str,
+        right: Right,
+    ) -> Result<Identity, Error> {
+        let (origin, budget) = (self.origin(connection), Budget::FailedLogins);
+        let caller = Caller::Network(origin);
+        if self.limiter.check(&caller, budget).is_err() {
+            return Err(too_many(&caller, budget, WRONG_TOKENS_PAUSE));
+        }
+        let wrong = async || {
+            self.count_failed_login(origin).await;
+            let why = "this needs the header `authorization: Bearer TOKEN`, with a valid token of `roost account token`";
+            Err(client_errors::last(Code::Unauthenticated, why))
+        };
+        let name = token.rsplit_once('.').map(|(name, _)| name);
+        let name = name.filter(|name| UserId::is_service(name));
+        let Some(user) = name.and_then(|name| UserId::parse(name).ok()) else {
+            return wrong().await;
+        };
+        let by = self.without_device(user);
+        let account = self.account(by.caller(), &by.user).await?;
+        let hash = Some(Hash::of(token.as_bytes()));
+        let tokens = account.service.as_ref().map_or(&[][..], |it| &it.tokens);
+        let Some(known) = tokens.iter().find(|it| Hash::stored(&it.hash) == hash) else {
+            return wrong().await;
+        };
+        let has_right = known.rights().any(|own| own == right);
+        connection.trust();
+        if account.suspended {
+            return Err(client_errors::last(
+                Code::Suspended,
+                "the service is suspended",
+            ));
+        }
+        let why = "the token lacks the right for this call; see `roost account token --help`";
+        has_right
+            .then_some(by)
+            .ok_or_else(|| client_errors::last(Code::Forbidden, why))
+    }
+
+    /// The credential of the device as which nodes act for a service.
+    #[must_use]
+    pub fn service_credential(&self, service: &UserId) -> Credential {
+        Credential {
+            user: service.to_string(),
+            device: 0,
+            key: self.secret().service_key(service.as_str()).to_vec().into(),
+        }
+    }
+
+    /// Marks chats of a service as read.
+    ///
+    /// # Errors
+    /// As [`Accounts::log_in`], and the first refusal of a mark.
+    pub async fn mark_read(&self, service: &UserId, marks: Vec<ReadMark>) -> Result<(), Error> {
+        let credential = self.service_credential(service);
+        let (by, known) = self.log_in(&Connection::default(), credential).await?;
+        let marked = marks.into_iter().map(|mark| {
+            let read = command::Command::Read(Read {
+                user: service.to_string(),
+                device: by.device,
+                from: mark.from,
+                up_to: mark.up_to,
+                place: mark.place,
+                copies: known.has_other_devices,
+            });
+            self.change(&by, read)
+        });
+        join_all(marked).await.into_iter().collect()
+    }
+
+    /// Changes a service for an administrator.
+    ///
+    /// # Errors
+    /// Refusals of the shard.
+    pub async fn change_service(
+        &self,
+        service: &UserId,
+        change: ServiceChange,
+    ) -> Result<(), Error> {
+        let key = self.secret().service_key(service.as_str());
+        let command = command::Command::ChangeService(ChangeService {
+            user: service.to_string(),
+            key_hash: Hash::of(&key).as_bytes().to_vec().into(),
+            change: Some(change),
+        });
+        self.propose(Caller::Trusted, service, command).await
+    }
+
+    /// The tokens and the webhook of a service.
+    ///
+    /// # Errors
+    /// `NOT_FOUND` for another account, `UNAVAILABLE` if its shard does not answer.
+    pub async fn service(&self, user: &UserId) -> Result<ChangeServiceResponse, Error> {
+        let service = self.account(Caller::Trusted, user).await?.service;
+        let service: Service =
+            service.ok_or_else(|| client_errors::last(Code::NotFound, "no such service"))?;
+        let salt = service.webhook.as_ref().map(|webhook| webhook.salt);
+        let secret = salt.map(|salt| self.secret().webhook_secret(user.as_str(), salt));
+        Ok(ChangeServiceResponse {
+            service: Some(service),
+            webhook_secret: secret.unwrap_or_default(),
+        })
+    }
+}

@@ -1,0 +1,171 @@
+//! Sign-up by phone number and PIN, and with the code that another device shows.
+
+use roost_base::auth::{ClusterSecret, DeviceKey, Hash, SECRET_BYTES};
+use roost_base::config::SmsProvider;
+use roost_base::types::{UserId, check_device_name};
+use roost_cluster::listener::Connection;
+use roost_cluster::router::client_errors;
+use roost_proto::accounts::{
+    LinkDeviceRequest, Registration, RequestPinRequest, RequestPinResponse, VerifyPinRequest,
+};
+use roost_proto::storage::{AddDevice, DeviceOutcome, Register, RequestPin, command};
+use roost_proto::v1::{Code, Error};
+use roost_state::shard::PIN_VALID_MS;
+
+use super::{Accounts, invalid, phone};
+use crate::limiter::Caller;
+
+impl Accounts {
+    /// Sends a PIN to a phone number. The answer is the same whether or not the number has an account.
+    ///
+    /// # Errors
+    /// `NO_SIGN_UP` if this cluster sends no PINs, or none to this country; `INVALID`; `TOO_MANY_REQUESTS`.
+    pub async fn request_pin(
+        &self,
+        connection: &Connection,
+        request: RequestPinRequest,
+    ) -> Result<RequestPinResponse, Error> {
+        if self.sms.provider == SmsProvider::Off {
+            let why = "this server sends no PINs; its administrator adds accounts";
+            return Err(client_errors::last(Code::NoSignUp, why));
+        }
+        let phone = phone::parse(&request.phone, phone::country(&request.country)?)
+            .ok_or_else(|| invalid("not a phone number with country code, like +4915112345678"))?;
+        if !self.sms.allows(phone.as_str()) {
+            let why = "this server sends no PINs to this country";
+            return Err(client_errors::last(Code::NoSignUp, why));
+        }
+        if request.secret.len() != SECRET_BYTES {
+            return Err(invalid(
+                "the secret of a request for a PIN is 32 random bytes",
+            ));
+        }
+        let origin = self.origin(connection);
+        let command = command::Command::RequestPin(RequestPin {
+            user: phone.to_string(),
+            request: request_of(&request.secret),
+            network: origin.network,
+            call: rand::random(),
+        });
+        match self.propose(Caller::Network(origin), &phone, command).await {
+            // An earlier call with the same secret has sent the PIN.
+            Err(error) if error.code() == Code::AlreadyExists => {}
+            requested => requested?,
+        }
+        Ok(RequestPinResponse {
+            user: phone.to_string(),
+            valid_ms: PIN_VALID_MS,
+        })
+    }
+
+    /// Registers a new device that has received the PIN. It replaces all other devices of the account.
+    ///
+    /// # Errors
+    /// `WRONG_PIN`, `PIN_EXPIRED`, `LOCKED`, `INVALID`, `TOO_MANY_REQUESTS`.
+    pub async fn verify_pin(
+        &self,
+        connection: &Connection,
+        request: VerifyPinRequest,
+    ) -> Result<Registration, Error> {
+        let user = UserId::parse(&request.user).map_err(invalid)?;
+        let key_hash = new_device(&request.device_name, &request.key, &request.server_key)?;
+        let command = register(&self.secret(), request, key_hash);
+        let added = self
+            .add(
+                self.network(connection),
+                &user,
+                command::Command::Register(command),
+            )
+            .await?;
+        Ok(registration(&user, added))
+    }
+
+    /// Adds a device to the account whose other device shows this code.
+    ///
+    /// # Errors
+    /// `WRONG_PIN` or `PIN_EXPIRED` for the code, `ALREADY_EXISTS`, `TOO_MANY_DEVICES`, `INVALID`, `TOO_MANY_REQUESTS`.
+    pub async fn link_device(
+        &self,
+        connection: &Connection,
+        request: LinkDeviceRequest,
+    ) -> Result<Registration, Error> {
+        let country = phone::country(&request.country)?;
+        let number = country.and_then(|_| phone::parse(&request.user, country));
+        let user = number.map_or_else(|| UserId::parse(&request.user), Ok);
+        let user = user.map_err(invalid)?;
+        let key_hash = new_device(&request.device_name, &request.key, &request.server_key)?;
+        let code = plain(&request.code);
+        let command = command::Command::AddDevice(AddDevice {
+            user: user.to_string(),
+            name: request.device_name,
+            key_hash,
+            server_key: request.server_key,
+            link_hash: self
+                .secret()
+                .code_hash(user.as_str(), &code)
+                .to_vec()
+                .into(),
+            ..AddDevice::default()
+        });
+        let added = self.add(self.network(connection), &user, command).await?;
+        Ok(registration(&user, added))
+    }
+}
+
+/// The id of a request for a PIN. Only the requester knows the secret that it is made of.
+fn request_of(secret: &[u8]) -> bytes::Bytes {
+    Hash::of(secret).as_bytes().to_vec().into()
+}
+
+/// Checks a new device's name and keys. Returns the hash of `key`.
+fn new_device(name: &str, key: &[u8], server_key: &[u8]) -> Result<bytes::Bytes, Error> {
+    check_device_name(name).map_err(invalid)?;
+    let key = DeviceKey::parse(key).map_err(invalid)?;
+    if !server_key.is_empty() {
+        DeviceKey::parse(server_key).map_err(invalid)?;
+    }
+    Ok(key.hash().as_bytes().to_vec().into())
+}
+
+/// The command for a try to enter a PIN. It is the same for the same input, so that a repeated call counts as one try.
+fn register(secret: &ClusterSecret, input: VerifyPinRequest, key_hash: bytes::Bytes) -> Register {
+    let request = request_of(&input.secret);
+    let entered: [&[u8]; 5] = [
+        &request,
+        input.pin.trim().as_bytes(),
+        input.lock.as_bytes(),
+        input.device_name.as_bytes(),
+        &key_hash,
+    ];
+    let lock_hash = match input.lock.as_str() {
+        "" => bytes::Bytes::new(),
+        lock => secret.code_hash(&input.user, lock).to_vec().into(),
+    };
+    Register {
+        attempt: secret.number("attempt", &entered),
+        pin_hash: secret
+            .code_hash(&input.user, input.pin.trim())
+            .to_vec()
+            .into(),
+        request,
+        lock_hash,
+        user: input.user,
+        name: input.device_name,
+        key_hash,
+        server_key: input.server_key,
+    }
+}
+
+/// A code as the server has drawn it, from one that a person has typed.
+fn plain(code: &str) -> String {
+    let letters = code.chars().filter(char::is_ascii_alphanumeric);
+    letters.map(|letter| letter.to_ascii_uppercase()).collect()
+}
+
+fn registration(user: &UserId, added: DeviceOutcome) -> Registration {
+    Registration {
+        user: user.to_string(),
+        device: added.device,
+        incarnation: added.incarnation,
+    }
+}

@@ -1,0 +1,111 @@
+//! The HTTP proxy for outbound calls, from `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`. Calls to
+//! loopback never use it.
+
+use hyper::Uri;
+use hyper_util::client::proxy::matcher::{Intercept, Matcher};
+use reqwest::{ClientBuilder, NoProxy, Proxy};
+
+/// The proxy settings. They have no `Debug`, because the URLs may contain a password.
+pub(crate) struct Egress {
+    https: Option<String>,
+    http: Option<String>,
+    /// Hosts and networks that are called directly, separated by commas.
+    bypass: String,
+}
+
+impl Egress {
+    pub(crate) fn from_env() -> Self {
+        Self::from_variables(|name| std::env::var(name).ok())
+    }
+
+    /// Reads the settings through `variable`. Upper-case names win over lower-case ones.
+    pub(crate) fn from_variables(variable: impl Fn(&str) -> Option<String>) -> Self {
+        let read = |name: &str| {
+            let value = variable(name).or_else(|| variable(&name.to_lowercase()));
+            value.filter(|value| !value.is_empty())
+        };
+        let bypass = read("NO_PROXY").unwrap_or_default();
+        Self {
+            https: read("HTTPS_PROXY"),
+            http: read("HTTP_PROXY"),
+            bypass: format!("localhost,127.0.0.0/8,::1,{bypass}"),
+        }
+    }
+
+    /// Routes a client's calls through the proxy.
+    ///
+    /// # Errors
+    /// When a proxy's URL is invalid.
+    pub(crate) fn configure(&self, client: ClientBuilder) -> reqwest::Result<ClientBuilder> {
+        let https = self.https.as_deref().map(Proxy::https);
+        let http = self.http.as_deref().map(Proxy::http);
+        https
+            .into_iter()
+            .chain(http)
+            .try_fold(client, |client, proxy| {
+                let proxy = proxy.map_err(reqwest::Error::without_url)?;
+                Ok(client.proxy(proxy.no_proxy(NoProxy::from_string(&self.bypass))))
+            })
+    }
+
+    /// Returns the proxy for an `https://` URI, or `None` if it is called directly.
+    pub(crate) fn proxy_for(&self, uri: &Uri) -> Option<Intercept> {
+        let matcher = Matcher::builder()
+            .https(self.https.as_ref()?)
+            .no(&self.bypass);
+        matcher.build().intercept(uri)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use tokio::io::{AsyncBufReadExt as _, BufReader};
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::jobs::http_client;
+
+    /// Calls `url`, and returns the request line that arrives at `listener`.
+    async fn request_line(egress: &Egress, url: &str, listener: &TcpListener) -> String {
+        let client = egress.configure(http_client::builder().tls_certs_only([]));
+        let call = client.unwrap().build().unwrap().get(url).send();
+        let arrival = async {
+            let (stream, _) = listener.accept().await.unwrap();
+            BufReader::new(stream)
+                .lines()
+                .next_line()
+                .await
+                .unwrap()
+                .unwrap()
+        };
+        tokio::select! {
+            line = arrival => line,
+            result = call => panic!("{url} went elsewhere: {result:?}"),
+        }
+    }
+
+    #[tokio::test]
+    async fn calls_use_the_proxy_except_to_loopback() {
+        let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let egress = Egress::from_variables(|name| match name {
+            "HTTPS_PROXY" | "http_proxy" => Some(format!("http://{}", proxy.local_addr().unwrap())),
+            "NO_PROXY" => Some("direct.invalid".to_owned()),
+            _ => None,
+        });
+        let line = request_line(&egress, "https://sms.invalid/send", &proxy).await;
+        assert_eq!(line, "CONNECT sms.invalid:443 HTTP/1.1");
+        let line = request_line(&egress, "http://sms.invalid/send", &proxy).await;
+        assert_eq!(line, "GET http://sms.invalid/send HTTP/1.1");
+
+        let local = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}/send", local.local_addr().unwrap());
+        assert_eq!(
+            request_line(&egress, &url, &local).await,
+            "GET /send HTTP/1.1"
+        );
+        let is_proxied = |url: &str| egress.proxy_for(&url.parse().unwrap()).is_some();
+        assert!(is_proxied("https://bot.invalid/") && !is_proxied("https://direct.invalid/"));
+    }
+}

@@ -1,0 +1,113 @@
+//! The network of a client that has not logged in: one IPv4 address, or one IPv6 prefix.
+//!
+//! Addresses that are not public, such as loopback, are not limited. A stranger has one only behind
+//! a proxy that is missing from the `[proxy]` settings, and then all clients have the same one.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use roost_base::auth::ClusterSecret;
+use roost_cluster::listener::{Connection, embedded_ipv4, network_of};
+
+/// Length of an IPv6 network. Providers give up to 48 bits to one customer, who would have 65,536
+/// budgets if each prefix of 64 bits had its own.
+const NETWORK_BITS: u32 = 48;
+
+/// The network of a client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Origin {
+    /// A keyed hash of the network, equal on all nodes.
+    pub network: u64,
+    /// False for an address that is not public, which all clients may share.
+    pub is_limited: bool,
+}
+
+impl Origin {
+    /// Returns the origin of a connection. A call within the process is not limited.
+    #[must_use]
+    pub fn of(connection: &Connection, secret: &ClusterSecret) -> Self {
+        let Some(address) = connection.address else {
+            return Self {
+                network: 0,
+                is_limited: false,
+            };
+        };
+        Self::at(address, secret)
+    }
+
+    pub(crate) fn at(address: IpAddr, secret: &ClusterSecret) -> Self {
+        let network = network_of(address, NETWORK_BITS);
+        Self {
+            network: secret.number("network", &[network.to_string().as_bytes()]),
+            is_limited: is_public(address) || embedded_ipv4(address).is_some(),
+        }
+    }
+
+    /// Returns one of 65,536 buckets, which limit the memory for per-node budgets. Networks in the
+    /// same bucket share those budgets; strangers cannot compute which ones do.
+    pub(super) fn bucket(self) -> Option<u64> {
+        self.is_limited.then_some(self.network & 0xffff)
+    }
+}
+
+/// Whether this is the address of one host in the internet.
+pub(crate) fn is_public(address: IpAddr) -> bool {
+    match address.to_canonical() {
+        IpAddr::V4(address) => {
+            // Carriers and clusters use 100.64.0.0/10 behind address translation (RFC 6598). The others are reserved (RFC 6890).
+            let is_reserved = matches!(
+                address.octets(),
+                [100, 64..=127, ..] | [0 | 224.., ..] | [192, 0, 0, _] | [198, 18 | 19, ..]
+            );
+            let is_local = address.is_loopback() || address.is_link_local();
+            !(address.is_private() || is_local || is_reserved)
+        }
+        // Global addresses are in 2000::/3. Those of Teredo and 6to4 stand for any address of IPv4.
+        IpAddr::V6(address) => match address.segments() {
+            [0x2001, 0, ..] | [0x2002, ..] => false,
+            // A translator stands for the address of IPv4 at the end (RFC 6052).
+            [0x64, 0xff9b, 0, 0, 0, 0, ..] => {
+                is_public(Ipv4Addr::from_bits(address.to_bits() as u32).into())
+            }
+            [first, ..] => (0x2000..0x4000).contains(&first),
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn origin(address: &str) -> Origin {
+        Origin::at(
+            address.parse().expect("an address"),
+            &ClusterSecret::default(),
+        )
+    }
+
+    #[test]
+    fn a_tunnel_counts_for_its_ipv4_address() {
+        let (six_to_four, teredo) = ("2002:c000:201:7::1", "2001:0:1:2:3:4:3fff:fdfe");
+        for address in [six_to_four, teredo, "64:ff9b::c000:201"] {
+            assert_eq!(origin(address), origin("192.0.2.1"), "{address}");
+        }
+        assert!(origin("2002:a00:1::1").is_limited, "10.0.0.1 in a tunnel");
+    }
+
+    #[test]
+    fn a_network_is_what_one_customer_may_have() {
+        assert_eq!(origin("2001:db8:1:2::1"), origin("2001:db8:1:ffff::2"));
+        assert_ne!(origin("2001:db8:1::1"), origin("2001:db8:2::1"));
+        assert_eq!(origin("192.0.2.1"), origin("::ffff:192.0.2.1"));
+        assert_ne!(origin("192.0.2.1"), origin("192.0.2.2"));
+    }
+
+    #[test]
+    fn only_public_addresses_are_limited() {
+        for address in ["127.0.0.1", "::1", "10.1.2.3", "100.64.0.1", "fd00::1"] {
+            assert!(!origin(address).is_limited, "{address}");
+        }
+        for address in ["192.0.2.1", "100.128.0.1", "2001:db8::1"] {
+            assert!(origin(address).is_limited, "{address}");
+        }
+    }
+}

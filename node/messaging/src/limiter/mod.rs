@@ -1,0 +1,398 @@
+//! Enforces the [admission table](roost_base::admission). Every query and command that a client causes
+//! passes through the [`Limiter`], which charges the caller first and then calls the router.
+//!
+//! Sessions charge their frames to [`message_rates`] instead, because a message must not wait for another
+//! node. A test checks that no other code that serves clients calls the router.
+
+mod client_network;
+mod lookups;
+mod message_rates;
+mod sms;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+pub use client_network::Origin;
+pub(crate) use client_network::is_public;
+pub(crate) use message_rates::{DeviceRate, SendRates};
+use roost_base::admission::{Budget, Effect, Reveals, Size};
+use roost_base::limits::{KeyedRateLimiter, KeyedSemaphore, Quota};
+use roost_base::types::{ShardId, UserId, user_hash};
+use roost_base::{admission, config, metrics};
+use roost_cluster::router::{Router, client_errors};
+use roost_proto::peer::spend::Mode;
+use roost_proto::peer::{Spend, shard_request, shard_response};
+use roost_proto::storage::command::Command;
+use roost_proto::storage::{FanOut, Outcome, Send, outcome};
+use roost_proto::v1::{Code, Error};
+use tokio::sync::OwnedSemaphorePermit;
+
+/// Maximum number of one user's calls with large responses that a node runs at a time.
+const LARGE_CALLS_MAX: usize = 4;
+
+/// The party that pays for a request.
+#[derive(Clone, Debug)]
+pub enum Caller {
+    /// A user who has logged in.
+    User(UserId),
+    /// A client that has not logged in.
+    Network(Origin),
+    /// The cluster itself, an administrator, or the backend of the app. Pays nothing.
+    Trusted,
+}
+
+/// The budgets of all callers, as one node enforces them.
+pub struct Limiter {
+    router: Arc<Router>,
+    /// The message rates of users.
+    pub(crate) rates: SendRates,
+    /// The budgets that each node counts separately.
+    local: KeyedRateLimiter<(u64, u32)>,
+    large_calls: KeyedSemaphore<LARGE_CALLS_MAX>,
+}
+
+/// A query that has been paid for.
+pub struct Admitted<'a> {
+    limiter: &'a Limiter,
+    caller: &'a Caller,
+    shard: ShardId,
+    query: shard_request::Request,
+    /// The rejection, if the caller may not learn about this user now.
+    allowed: Result<(), Error>,
+    _permit: Option<Arc<OwnedSemaphorePermit>>,
+}
+
+impl Limiter {
+    /// Creates a limiter whose budgets are full.
+    #[must_use]
+    pub fn new(router: Arc<Router>, settings: &config::Session) -> Arc<Self> {
+        Arc::new(Self {
+            rates: SendRates::new(settings, Arc::clone(&router)),
+            router,
+            local: KeyedRateLimiter::default(),
+            large_calls: KeyedSemaphore::default(),
+        })
+    }
+
+    /// Returns the router behind this limiter.
+    #[must_use]
+    pub fn router(&self) -> &Arc<Router> {
+        &self.router
+    }
+
+    /// Charges the caller for a query, and sends it to the leader of `shard`.
+    ///
+    /// # Errors
+    /// `TOO_MANY_REQUESTS` if a budget is spent; `UNAVAILABLE` if a shard does not respond.
+    pub async fn query(
+        &self,
+        caller: &Caller,
+        shard: ShardId,
+        query: shard_request::Request,
+    ) -> Result<shard_response::Response, Error> {
+        let admitted = self.admit(caller, vec![(shard, query)]).await?.pop();
+        admitted.expect("one query was admitted").send().await
+    }
+
+    /// Charges the caller for several queries at once. Each is then sent by [`Admitted::send`].
+    ///
+    /// # Errors
+    /// As [`Limiter::query`].
+    pub async fn admit<'a>(
+        &'a self,
+        caller: &'a Caller,
+        queries: Vec<(ShardId, shard_request::Request)>,
+    ) -> Result<Vec<Admitted<'a>>, Error> {
+        let costs = queries.iter().map(|(_, query)| admission::query(query));
+        let (mut budgets, mut prepaid, mut checked) = (Vec::new(), Vec::new(), Vec::new());
+        let mut is_large = false;
+        for cost in costs {
+            is_large |= cost.is_large;
+            budgets.extend(cost.budget);
+            match cost.reveals {
+                Reveals::Nothing => {}
+                Reveals::Account(user) => checked.push(user.to_owned()),
+                Reveals::Accounts(users) => prepaid.extend_from_slice(users),
+            }
+        }
+        budgets.sort_unstable_by_key(|budget| *budget as u32);
+        for units in budgets.chunk_by(PartialEq::eq) {
+            self.charge(caller, units[0], units.len()).await?;
+        }
+        self.charge_lookups(caller, prepaid).await?;
+        let restriction = self.restriction(caller, checked).await?;
+        let permit = match caller.key().filter(|_| is_large) {
+            Some(who) => Some(Arc::new(self.large_calls.acquire(who).await)),
+            None => None,
+        };
+        let admitted = queries.into_iter().map(|(shard, query)| Admitted {
+            _permit: permit.clone(),
+            limiter: self,
+            caller,
+            shard,
+            allowed: match admission::query(&query).reveals {
+                Reveals::Account(user) => restriction.check(user),
+                Reveals::Nothing | Reveals::Accounts(_) => Ok(()),
+            },
+            query,
+        });
+        Ok(admitted.collect())
+    }
+
+    /// Runs `signals`, which sends signals to the contacts of `user`, and charges their fan-out.
+    ///
+    /// # Errors
+    /// `OVERLOADED` while the user is in debt. Nothing is sent.
+    pub(crate) async fn broadcast(
+        &self,
+        user: &UserId,
+        signals: impl Future<Output = FanOut>,
+    ) -> Result<(), Error> {
+        let send = async {
+            Ok(Outcome {
+                outcome: None,
+                fan_out: Some(signals.await),
+            })
+        };
+        // A contact list can be twice as large as a group.
+        let worst = 2 * self.rates.fan_out_max(0);
+        self.rates.fan_out(user, Some(worst), send).await.map(drop)
+    }
+
+    /// Charges the caller for a command, and proposes it to `shard`.
+    ///
+    /// # Errors
+    /// `TOO_MANY_REQUESTS` or `OVERLOADED` if a budget is spent; `UNAVAILABLE` if a shard does not
+    /// respond; the shard's own error if it rejects the command.
+    pub async fn propose(
+        self: &Arc<Self>,
+        caller: Caller,
+        shard: ShardId,
+        command: Command,
+    ) -> Result<outcome::Outcome, Error> {
+        let cost = admission::command(&command).cost;
+        if let Some(budget) = cost.budget {
+            self.charge(&caller, budget, 1).await?;
+        }
+        let revealed = match cost.reveals {
+            Reveals::Nothing => Vec::new(),
+            Reveals::Account(user) => vec![user.to_owned()],
+            Reveals::Accounts(users) => users.to_vec(),
+        };
+        self.charge_lookups(&caller, revealed).await?;
+        let (limiter, effect) = (Arc::clone(self), cost.effect);
+        // In its own task, so that a client cannot avoid the charge for an effect by disconnecting.
+        let task = tokio::spawn(async move { limiter.run(&caller, effect, shard, command).await });
+        let stopping = |_| {
+            Err(client_errors::retryable(
+                Code::Unavailable,
+                "the node stops",
+                0,
+            ))
+        };
+        task.await.unwrap_or_else(stopping)
+    }
+
+    /// Proposes a command, and settles the cost of its effect.
+    async fn run(
+        self: &Arc<Self>,
+        caller: &Caller,
+        effect: Effect,
+        shard: ShardId,
+        command: Command,
+    ) -> Result<outcome::Outcome, Error> {
+        let within = self.router.context.request_timeout;
+        let outcome = match (effect, caller) {
+            (Effect::FanOut, Caller::User(user)) => {
+                let submit = self.submit(shard, command, within);
+                self.rates.fan_out(user, None, submit).await
+            }
+            (Effect::Sms, _) => self.send_sms(caller, shard, command).await,
+            (Effect::None, _) | (Effect::FanOut, Caller::Network(_) | Caller::Trusted) => {
+                self.submit(shard, command, within).await
+            }
+        };
+        let outcome = outcome?.outcome.ok_or_else(unexpected)?;
+        if matches!(outcome, outcome::Outcome::Device(device) if device.is_pin_verified) {
+            self.reward_sign_up(caller).await;
+        }
+        Ok(outcome)
+    }
+
+    /// Proposes a session's batch of messages from `user` to `to`, whose frames are paid for.
+    /// `is_restricted` is set while the user's lookup budget may be spent.
+    ///
+    /// The caller must await the result, because fan-out and lookups are charged afterwards.
+    ///
+    /// # Errors
+    /// As [`Limiter::propose`].
+    pub(crate) async fn send(
+        &self,
+        (user, is_restricted): (&UserId, &AtomicBool),
+        (to, shard): (&UserId, ShardId),
+        mut batch: Send,
+        within: Duration,
+    ) -> Result<Outcome, Error> {
+        // The rare paths are boxed, because every batch in flight has the size of this future.
+        if UserId::is_group(to.as_str()) {
+            let bodies = batch.items.iter().map(|item| item.body.len());
+            let worst = bodies.map(|bytes| self.rates.fan_out_max(bytes)).sum();
+            let submit = self.submit(shard, Command::Send(batch), within);
+            return Box::pin(self.rates.fan_out(user, Some(worst), submit)).await;
+        }
+        let mut allowed = Ok(());
+        if is_restricted.load(Ordering::Relaxed) {
+            allowed = Box::pin(self.check_recipient(user, is_restricted, to)).await;
+            batch.is_restricted = allowed.is_err();
+        }
+        let outcome = self.submit(shard, Command::Send(batch), within).await;
+        match &outcome {
+            Ok(Outcome {
+                outcome: Some(outcome::Outcome::Send(sent)),
+                ..
+            }) if sent.has_no_account => {
+                if Box::pin(self.charge_miss(user, to.as_str())).await? {
+                    is_restricted.store(true, Ordering::Relaxed);
+                }
+            }
+            // Only the sender's shard knows how long to wait.
+            Err(error) if error.code() == Code::TooManyRequests => allowed?,
+            Ok(_) | Err(_) => {}
+        }
+        outcome
+    }
+
+    /// Proposes a command. A rejection by the shard is an error.
+    async fn submit(
+        &self,
+        shard: ShardId,
+        command: Command,
+        within: Duration,
+    ) -> Result<Outcome, Error> {
+        match self.router.propose(shard, command, within).await {
+            Ok(Outcome {
+                outcome: Some(outcome::Outcome::Refused(error)),
+                ..
+            }) => Err(error),
+            Ok(outcome) => Ok(outcome),
+            Err(error) => Err(client_errors::from_router(&error)),
+        }
+    }
+
+    /// Charges `units` of a budget with a fixed size.
+    ///
+    /// # Errors
+    /// `TOO_MANY_REQUESTS`, and nothing is charged; `UNAVAILABLE` if the user's shard does not
+    /// respond.
+    pub(crate) async fn charge(
+        &self,
+        caller: &Caller,
+        budget: Budget,
+        units: usize,
+    ) -> Result<(), Error> {
+        let Some(who) = caller.key() else {
+            return Ok(());
+        };
+        let request = |quota| spend(who, budget, quota, units, Mode::Try);
+        let wait = match (budget.size(), caller) {
+            (Size::PerCluster(quota), Caller::User(user)) => {
+                let shard = self.router.shard_of(user);
+                let wait = self.router.spend(shard, request(quota)).await;
+                wait.map_err(|error| client_errors::from_router(&error))?
+            }
+            (Size::PerNode(quota) | Size::PerCluster(quota), _) => {
+                Duration::from_micros(self.local.spend(&request(quota)).wait_us)
+            }
+            (Size::Configured, _) => unreachable!("no entry names a configured budget"),
+        };
+        match wait {
+            Duration::ZERO => Ok(()),
+            wait => Err(too_many(caller, budget, wait)),
+        }
+    }
+
+    /// Checks that a per-node budget has a unit left, without charging it.
+    ///
+    /// # Errors
+    /// The time until it has.
+    pub(crate) fn check(&self, caller: &Caller, budget: Budget) -> Result<(), Duration> {
+        let (Some(who), Size::PerNode(quota)) = (caller.key(), budget.size()) else {
+            return Ok(());
+        };
+        let wait = self.local.with((who, budget as u32), |gcra, now| {
+            gcra.wait(now, quota.each, quota.burst)
+        });
+        wait.is_zero().then_some(()).ok_or(wait)
+    }
+
+    /// Returns one unit to a per-node budget.
+    fn refund(&self, caller: &Caller, budget: Budget) {
+        if let (Some(who), Size::PerNode(quota)) = (caller.key(), budget.size()) {
+            let refund = spend(who, budget, quota, 1, Mode::Refund);
+            self.local.spend(&refund);
+        }
+    }
+}
+
+impl Admitted<'_> {
+    /// Sends the query to its shard's leader.
+    ///
+    /// # Errors
+    /// As [`Limiter::query`].
+    pub async fn send(self) -> Result<shard_response::Response, Error> {
+        self.allowed?;
+        let revealed = match admission::query(&self.query).reveals {
+            Reveals::Account(user) => Some(user.to_owned()),
+            Reveals::Nothing | Reveals::Accounts(_) => None,
+        };
+        let router = &self.limiter.router;
+        let within = router.context.request_timeout;
+        let response = router.request(self.shard, self.query, within).await;
+        let response = response.map_err(|error| client_errors::from_router(&error))?;
+        if let (shard_response::Response::NoAccount(_), Some(peer), Caller::User(user)) =
+            (&response, revealed, self.caller)
+        {
+            self.limiter.charge_miss(user, &peer).await?;
+        }
+        Ok(response)
+    }
+}
+
+impl Caller {
+    /// Returns the key of the caller's budgets, or `None` if the caller is not limited.
+    fn key(&self) -> Option<u64> {
+        match self {
+            Self::User(user) => Some(user_hash(user.as_str())),
+            Self::Network(origin) => origin.bucket(),
+            Self::Trusted => None,
+        }
+    }
+}
+
+fn spend(who: u64, budget: Budget, quota: Quota, units: usize, mode: Mode) -> Spend {
+    Spend {
+        who,
+        budget: budget as u32,
+        cost_us: quota.cost(units).as_micros() as u64,
+        burst_us: quota.burst.as_micros() as u64,
+        mode: mode.into(),
+    }
+}
+
+/// Returns the error for a spent budget, and counts it in the metrics.
+pub(crate) fn too_many(caller: &Caller, budget: Budget, wait: Duration) -> Error {
+    metrics::LIMITED_CALLS.of(budget.label()).increment(1);
+    let why = match caller {
+        Caller::Network(_) => "too many calls from this network address",
+        Caller::User(_) | Caller::Trusted => "you have made too many such calls",
+    };
+    let wait_ms = u64::try_from(wait.as_micros().div_ceil(1000)).unwrap_or(u64::MAX);
+    client_errors::retryable(Code::TooManyRequests, why, wait_ms)
+}
+
+fn unexpected() -> Error {
+    client_errors::last(Code::Internal, "unexpected answer from the leader")
+}

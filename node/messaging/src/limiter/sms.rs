@@ -1,0 +1,150 @@
+//! The SMS budgets. An SMS is reserved before its command, and refunded unless it is sent.
+//!
+//! The cluster has `sms.per_day_max`. Each network may have a tenth of that with unverified PINs,
+//! so a verified PIN raises its allowance. It may have half in all, because SMS fraudsters verify
+//! their PINs, too.
+//!
+//! The first shard counts. While it has no leader, the second one does so with a budget of its own,
+//! so a dead shard stops no sign-up and costs at most a second budget.
+
+use std::time::Duration;
+
+use roost_base::admission::Budget;
+use roost_base::limits::Quota;
+use roost_base::types::ShardId;
+use roost_cluster::router::client_errors;
+use roost_proto::peer::spend::Mode;
+use roost_proto::storage::command::Command;
+use roost_proto::storage::{Outcome, TakeText};
+use roost_proto::v1::{Code, Error};
+
+use super::{Caller, Limiter, spend, too_many};
+
+/// Maximum number of a network's SMS whose PINs are not verified yet.
+const UNVERIFIED_BURST: u64 = 30;
+
+/// Unverified SMS that one verified PIN pays for: its own, and one that somebody has abandoned.
+const REWARD: usize = 2;
+
+/// Maximum advised delay at [`UNVERIFIED_BURST`], because a neighbour may verify a PIN at any time.
+const UNVERIFIED_RETRY_MAX: Duration = Duration::from_secs(10);
+
+/// Time limit for the shard that counts. A new leader is elected within this time.
+const LEDGER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The budgets of a network, in the order in which they are charged.
+const OF_NETWORK: [Budget; 2] = [Budget::Sms, Budget::UnverifiedSms];
+
+impl Limiter {
+    /// Proposes a command that sends one SMS unless it is rejected.
+    pub(super) async fn send_sms(
+        &self,
+        caller: &Caller,
+        shard: ShardId,
+        command: Command,
+    ) -> Result<Outcome, Error> {
+        let mut ledger = ShardId(0);
+        let mut reserved = self.reserve_sms(caller, ledger).await;
+        let is_down = matches!(&reserved, Err(error) if error.code() == Code::Unavailable);
+        if is_down && self.router.placement().shards > 1 {
+            ledger = ShardId(1);
+            reserved = self.reserve_sms(caller, ledger).await;
+        }
+        reserved?;
+        let within = self.router.context.request_timeout;
+        let outcome = self.submit(shard, command, within).await;
+        if outcome.is_err() {
+            self.refund_network(caller, ledger, &OF_NETWORK, 1).await;
+            if let Err(error) = self.count_sms(ledger, true).await {
+                tracing::debug!(
+                    why = error.message,
+                    "an SMS that was not sent stays counted"
+                );
+            }
+        }
+        outcome
+    }
+
+    /// Raises the allowance of a network from which a PIN was verified.
+    pub(super) async fn reward_sign_up(&self, caller: &Caller) {
+        self.refund(caller, Budget::PinRequests);
+        self.refund(caller, Budget::PinAttempts);
+        let ledger = ShardId(u32::from(self.router.is_silent(ShardId(0))));
+        let budgets = [Budget::UnverifiedSms];
+        self.refund_network(caller, ledger, &budgets, REWARD).await;
+    }
+
+    /// Charges all budgets, or none.
+    async fn reserve_sms(&self, caller: &Caller, ledger: ShardId) -> Result<(), Error> {
+        for (charged, budget) in OF_NETWORK.into_iter().enumerate() {
+            let spent = self.spend_network(caller, ledger, budget, 1, Mode::Try);
+            let wait = match (spent.await?, budget) {
+                (Duration::ZERO, _) => continue,
+                (wait, Budget::UnverifiedSms) => wait.min(UNVERIFIED_RETRY_MAX),
+                (wait, _) => wait,
+            };
+            // Nothing was written to a log, so waiting in line is free.
+            self.refund(caller, Budget::PinRequests);
+            let charged = &OF_NETWORK[..charged];
+            self.refund_network(caller, ledger, charged, 1).await;
+            return Err(too_many(caller, budget, wait));
+        }
+        let counted = self.count_sms(ledger, false).await;
+        if matches!(&counted, Err(error) if error.code() != Code::Unavailable) {
+            self.refund_network(caller, ledger, &OF_NETWORK, 1).await;
+        }
+        counted
+    }
+
+    async fn count_sms(&self, ledger: ShardId, is_refund: bool) -> Result<(), Error> {
+        let request = rand::random();
+        let command = Command::TakeText(TakeText { request, is_refund });
+        self.submit(ledger, command, LEDGER_TIMEOUT).await.map(drop)
+    }
+
+    async fn refund_network(
+        &self,
+        caller: &Caller,
+        ledger: ShardId,
+        budgets: &[Budget],
+        units: usize,
+    ) {
+        for &budget in budgets {
+            let refund = self.spend_network(caller, ledger, budget, units, Mode::Refund);
+            // After an error the ledger gets a new leader, which starts with full budgets.
+            drop(refund.await);
+        }
+    }
+
+    async fn spend_network(
+        &self,
+        caller: &Caller,
+        ledger: ShardId,
+        budget: Budget,
+        units: usize,
+        mode: Mode,
+    ) -> Result<Duration, Error> {
+        let network = match caller {
+            Caller::Network(origin) if origin.is_limited => origin.network,
+            Caller::Network(_) | Caller::User(_) | Caller::Trusted => return Ok(Duration::ZERO),
+        };
+        let quota = quota(budget, self.router.context.settings().sms.per_day_max);
+        let request = spend(network, budget, quota, units, mode);
+        let wait = self.router.spend(ledger, request).await;
+        wait.map_err(|error| client_errors::from_router(&error))
+    }
+}
+
+/// Both budgets refill by a tenth of the cluster's per day. With a burst of four tenths, a network
+/// never gets more than half in a day.
+fn quota(budget: Budget, per_day_max: u64) -> Quota {
+    const DAY_US: u64 = 86_400_000_000;
+    let tenth = (per_day_max / 10).max(1);
+    let burst = if budget == Budget::UnverifiedSms {
+        tenth.min(UNVERIFIED_BURST)
+    } else {
+        4 * tenth
+    };
+    let burst = u32::try_from(burst).unwrap_or(u32::MAX);
+    Quota::every(Duration::from_micros(DAY_US / tenth), burst)
+}

@@ -1,0 +1,150 @@
+#![allow(clippy::unwrap_used)]
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use roost_base::auth::ClusterSecret;
+use roost_cluster::testing::{Script, answered, command_of, counted, router_of};
+use roost_proto::peer::request;
+use roost_proto::storage::{DeviceOutcome, Done, Register, RequestPin};
+
+use super::*;
+
+fn network(address: &str) -> Caller {
+    let origin = Origin::at(address.parse().unwrap(), &ClusterSecret::default());
+    Caller::Network(origin)
+}
+
+/// A cluster of two shards that accepts every PIN. The shard `silent` has no leader.
+fn limiter(silent: Option<u32>) -> Arc<Limiter> {
+    let budgets = KeyedRateLimiter::default();
+    let script = Script::new(move |_, request| {
+        if matches!(&request.request, Some(request::Request::Shard(to)) if Some(to.shard) == silent)
+        {
+            return None;
+        }
+        counted(&budgets, request).or_else(|| match command_of(request)? {
+            Command::Register(_) => answered(outcome::Outcome::Device(DeviceOutcome {
+                is_pin_verified: true,
+                ..DeviceOutcome::default()
+            })),
+            _ => answered(outcome::Outcome::Done(Done { more: false })),
+        })
+    });
+    Limiter::new(router_of(2, &Arc::new(script)), &config::Session::default())
+}
+
+async fn request_pin(limiter: &Arc<Limiter>, from: &str) -> bool {
+    let command = Command::RequestPin(RequestPin::default());
+    let requested = limiter.propose(network(from), ShardId(1), command);
+    requested.await.is_ok()
+}
+
+/// Returns the number of SMS that one address gets in a day, of the default 1,000.
+async fn sms_in_a_day(limiter: &Arc<Limiter>, verifies: bool) -> usize {
+    let mut sent = 0;
+    for _ in 0..24 * 60 {
+        while sent < 1_000 && request_pin(limiter, "192.0.2.1").await {
+            sent += 1;
+            if verifies {
+                let command = Command::Register(Register::default());
+                let verified = limiter.propose(network("192.0.2.1"), ShardId(1), command);
+                verified.await.unwrap();
+            }
+        }
+        tokio::time::sleep(Duration::from_secs(59)).await;
+    }
+    sent
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_network_gets_a_tenth_of_the_sms_without_verifying_pins() {
+    for silent in [None, Some(0)] {
+        let limiter = limiter(silent);
+        let sent = sms_in_a_day(&limiter, false).await;
+        assert!((100..=145).contains(&sent), "{sent} of 1,000");
+        assert!(request_pin(&limiter, "192.0.2.2").await);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn verified_pins_raise_the_allowance_to_half_of_the_sms() {
+    let sent = sms_in_a_day(&limiter(None), true).await;
+    assert!((450..=500).contains(&sent), "{sent} of 1,000");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_network_is_told_when_to_call_again() {
+    let (limiter, budget) = (limiter(None), Budget::LinkAttempts);
+    let (stranger, other) = (network("192.0.2.1"), network("192.0.2.2"));
+    assert_eq!(limiter.charge(&stranger, budget, 99).await, Ok(()));
+    assert_eq!(limiter.check(&stranger, budget), Ok(()));
+    assert_eq!(limiter.charge(&stranger, budget, 1).await, Ok(()));
+    let error = limiter.charge(&stranger, budget, 1).await.unwrap_err();
+    let told = (error.code(), error.retryable, error.retry_after_ms);
+    assert_eq!(told, (Code::TooManyRequests, true, 6_000));
+    assert_eq!(limiter.charge(&other, budget, 1).await, Ok(()));
+    tokio::time::advance(Duration::from_secs(6)).await;
+    assert_eq!(limiter.charge(&stranger, budget, 1).await, Ok(()));
+    assert!(limiter.check(&stranger, budget).is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn signals_to_contacts_count_in_the_fan_out_rate() {
+    let (limiter, user) = (limiter(None), UserId::parse("alice").unwrap());
+    // Twice the default burst.
+    let (entries, bytes) = (40_000, 0);
+    let broadcast = async || {
+        limiter
+            .broadcast(&user, async { FanOut { entries, bytes } })
+            .await
+    };
+    assert_eq!(broadcast().await, Ok(()));
+    assert_eq!(broadcast().await.unwrap_err().code(), Code::Overloaded);
+    tokio::time::advance(Duration::from_secs(10)).await;
+    assert_eq!(broadcast().await, Ok(()));
+}
+
+/// Goal: code that serves clients cannot bypass the admission table. Method: search its sources for
+/// the router's methods that reach a shard.
+#[test]
+fn clients_reach_shards_only_through_the_limiter() {
+    const SERVING: [&str; 5] = [
+        "messaging/src/accounts",
+        "messaging/src/media",
+        "messaging/src/webhooks",
+        "server/src/edge",
+        "xmpp/src",
+    ];
+    // Administrators are trusted, and signals are paid for by their frames.
+    const EXEMPT: [&str; 2] = [
+        "server/src/edge/admin",
+        "messaging/src/accounts/ephemeral.rs",
+    ];
+    const CALLS: [&str; 2] = ["router.request(", "router.propose"];
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let calls_router = |path: &PathBuf| {
+        let text = fs::read_to_string(path).unwrap();
+        let text: String = text.split_whitespace().collect();
+        let text = text.replace("router()", "router");
+        CALLS.iter().any(|call| text.contains(call))
+    };
+    let files = SERVING.iter().flat_map(|it| files(&source.join(it)));
+    let is_exempt = |path: &PathBuf| EXEMPT.iter().any(|it| path.starts_with(source.join(it)));
+    let (exempt, bypassing): (Vec<_>, Vec<_>) = files.filter(calls_router).partition(is_exempt);
+    assert!(!exempt.is_empty(), "the search finds such calls at all");
+    assert_eq!(bypassing, Vec::<PathBuf>::new());
+}
+
+fn files(directory: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(directory).unwrap();
+    let paths = paths.map(|entry| entry.unwrap().path());
+    let below = |path: PathBuf| {
+        if path.is_dir() {
+            files(&path)
+        } else {
+            vec![path]
+        }
+    };
+    paths.flat_map(below).collect()
+}

@@ -1,0 +1,233 @@
+//! The S3 bucket of a cluster whose files have outgrown its disks. The object of a file is named `CLUSTER/SHARD/ID`, behind the path in
+//! `media.bucket`, because several clusters may use one bucket. A running cluster also rewrites the
+//! empty object `CLUSTER/heartbeat`, so that `roost bucket delete` can refuse to delete its files.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _};
+use object_store::buffered::BufWriter;
+use object_store::path::Path;
+use object_store::{Error, ObjectStore, ObjectStoreExt as _, parse_url_opts};
+use reqwest::Url;
+use roost_base::config;
+use roost_base::types::ShardId;
+use roost_cluster::blobs::{BLOCK_BYTES, BlobId};
+use roost_cluster::tls;
+use tokio::io::AsyncWriteExt as _;
+use tokio::time::timeout;
+
+use super::{BLOCK_WITHIN, BlobKey};
+
+/// A larger file is uploaded in parts of this size. S3 wants at least 5 MiB.
+const PART_BYTES: usize = 8 << 20;
+/// Parts of one file that are under way.
+const PARTS_MAX: usize = 2;
+/// Concurrent requests while the files of a stopped cluster are deleted.
+const DELETIONS_MAX: usize = 16;
+/// Time limit for one request, unless `AWS_TIMEOUT` has another: a slow line needs as long for a few parts at a time.
+const REQUEST_WITHIN: (&str, &str) = ("timeout", "120 seconds");
+
+/// Time between two heartbeats of a cluster.
+pub(super) const HEARTBEAT_EVERY: Duration = Duration::from_secs(600);
+/// A cluster without a heartbeat for this long counts as stopped.
+const STOPPED_AFTER: Duration = Duration::from_secs(3 * 3_600);
+
+const HEARTBEAT: &str = "heartbeat";
+
+/// The objects of one cluster in a bucket.
+#[derive(Debug, Default)]
+pub struct Usage {
+    /// Number of users' files.
+    pub files: u64,
+    /// Their total size in bytes.
+    pub bytes: u64,
+    /// Time of the last heartbeat by the bucket's clock, in milliseconds since the Unix epoch; 0 if
+    /// there is none.
+    pub heartbeat_ms: u64,
+}
+
+impl Usage {
+    /// Returns whether the cluster has sent a heartbeat in the three hours before `now_ms`.
+    #[must_use]
+    pub fn may_be_running(&self, now_ms: u64) -> bool {
+        Duration::from_millis(now_ms.saturating_sub(self.heartbeat_ms)) < STOPPED_AFTER
+    }
+}
+
+/// Objects that other programs read and write, too.
+#[derive(Debug)]
+pub struct Bucket {
+    store: Arc<dyn ObjectStore>,
+    prefix: Path,
+}
+
+/// Opens a URL like `s3://bucket/path`, and returns the path, too. The region, the keys and a server other than Amazon's are in the
+/// environment variables that all programs for S3 read, such as `AWS_REGION`, `AWS_ACCESS_KEY_ID` and `AWS_ENDPOINT_URL`.
+///
+/// # Errors
+/// When the URL or a variable is invalid.
+pub fn open_s3(url: &str) -> anyhow::Result<(Arc<dyn ObjectStore>, Path)> {
+    tls::install_provider();
+    let of_s3 = |(name, value): (OsString, OsString)| {
+        let name = name.into_string().ok()?;
+        let value = value.into_string().ok()?;
+        name.starts_with("AWS_").then_some((name, value))
+    };
+    let (name, default) = REQUEST_WITHIN;
+    let options = std::iter::once((name.to_owned(), default.to_owned()))
+        .chain(std::env::vars_os().filter_map(of_s3));
+    let (store, prefix) = parse_url_opts(&Url::parse(url)?, options)?;
+    Ok((store.into(), prefix))
+}
+
+impl Bucket {
+    /// The bucket in the settings.
+    ///
+    /// # Errors
+    /// When the URL or a variable is invalid.
+    pub fn open(settings: &config::Media) -> anyhow::Result<Option<Self>> {
+        if settings.bucket.is_empty() {
+            return Ok(None);
+        }
+        let (store, prefix) = open_s3(&settings.bucket)?;
+        Ok(Some(Self { store, prefix }))
+    }
+
+    /// The part of the bucket that belongs to this cluster.
+    #[must_use]
+    pub fn of_cluster(self, cluster_id: &str) -> Self {
+        Self {
+            prefix: self.prefix.join(cluster_id),
+            ..self
+        }
+    }
+
+    /// Returns the usage of each cluster in the whole bucket, by cluster id.
+    ///
+    /// # Errors
+    /// The bucket cannot be listed.
+    pub async fn usage(&self) -> Result<BTreeMap<String, Usage>, Error> {
+        let (mut clusters, mut objects) = (
+            BTreeMap::<_, Usage>::new(),
+            self.store.list(Some(&self.prefix)),
+        );
+        while let Some(object) = objects.try_next().await? {
+            let parts = self.relative(&object.location);
+            let Some((cluster, rest)) = parts.split_first() else {
+                continue;
+            };
+            if uuid::Uuid::try_parse(cluster).is_err() || !is_of_cluster(rest) {
+                continue;
+            }
+            let usage = clusters.entry(cluster.clone()).or_default();
+            if rest == [HEARTBEAT] {
+                usage.heartbeat_ms = object.last_modified.timestamp_millis().unsigned_abs();
+            } else {
+                usage.files += 1;
+                usage.bytes += object.size;
+            }
+        }
+        Ok(clusters)
+    }
+
+    /// Deletes everything that a cluster has written to [its part](Self::of_cluster) of the bucket.
+    pub async fn delete_all(&self) -> Result<(), Error> {
+        let objects = self
+            .store
+            .list(Some(&self.prefix))
+            .map_ok(|object| object.location);
+        let own =
+            objects.try_filter(|path| std::future::ready(is_of_cluster(&self.relative(path))));
+        let deletions = own.map(async |path| self.store.delete(&path?).await);
+        deletions
+            .buffer_unordered(DELETIONS_MAX)
+            .try_collect()
+            .await
+    }
+
+    pub(super) async fn write_heartbeat(&self) -> Result<(), Error> {
+        let path = self.prefix.clone().join(HEARTBEAT);
+        self.store.put(&path, Bytes::new().into()).await.map(drop)
+    }
+
+    fn relative(&self, path: &Path) -> Vec<String> {
+        let parts = path.prefix_match(&self.prefix).into_iter().flatten();
+        parts.map(|part| part.as_ref().to_owned()).collect()
+    }
+
+    fn path(&self, (shard, id): BlobKey) -> Path {
+        self.of_shard(shard).join(id.to_string())
+    }
+
+    fn of_shard(&self, shard: ShardId) -> Path {
+        self.prefix.clone().join(shard.0.to_string())
+    }
+
+    /// Reads a block. `None` if the bucket does not answer, or has no such file.
+    pub(super) async fn read(&self, key: BlobKey, number: u64) -> Option<Bytes> {
+        let start = number * BLOCK_BYTES as u64;
+        let (path, range) = (self.path(key), start..start + BLOCK_BYTES as u64);
+        let read = timeout(BLOCK_WITHIN, self.store.get_range(&path, range)).await;
+        let why = match read {
+            Ok(Ok(block)) => return Some(block),
+            Ok(Err(error)) => error.to_string(),
+            Err(late) => late.to_string(),
+        };
+        tracing::warn!(why, "a user's file cannot be read from the bucket");
+        None
+    }
+
+    /// Begins to store a file. It is there after [`Writer::finish`].
+    pub fn write(&self, key: BlobKey) -> Writer {
+        let store = Arc::clone(&self.store);
+        let writer = BufWriter::with_capacity(store, self.path(key), PART_BYTES);
+        Writer(writer.with_max_concurrency(PARTS_MAX))
+    }
+
+    /// Deletes a file, if it is there.
+    pub(super) async fn delete(&self, key: BlobKey) {
+        let path = self.path(key);
+        match timeout(BLOCK_WITHIN, self.store.delete(&path)).await {
+            Ok(Ok(()) | Err(Error::NotFound { .. })) => {}
+            failed => tracing::debug!(?failed, "a user's file is deleted from the bucket later"),
+        }
+    }
+
+    /// The files of a shard that were stored before this time, in milliseconds since the Unix epoch.
+    pub(super) async fn list(&self, shard: ShardId, before_ms: u64) -> Result<Vec<BlobId>, Error> {
+        let of_shard = self.of_shard(shard);
+        let ids = self.store.list(Some(&of_shard)).try_filter_map(|object| {
+            let stored_ms = u64::try_from(object.last_modified.timestamp_millis());
+            let id = object.location.filename().and_then(BlobId::parse);
+            let id = id.filter(|_| stored_ms.is_ok_and(|at| at < before_ms));
+            std::future::ready(Ok(id))
+        });
+        ids.try_collect().await
+    }
+}
+
+/// Returns whether a cluster can have written an object with this path below its id.
+fn is_of_cluster(path: &[String]) -> bool {
+    match path {
+        [name] => name == HEARTBEAT,
+        [shard, id] => shard.parse::<u32>().is_ok() && BlobId::parse(id).is_some(),
+        _ => false,
+    }
+}
+
+/// A file on its way into the bucket.
+pub struct Writer(BufWriter);
+
+impl Writer {
+    pub async fn put(&mut self, block: Bytes) -> Result<(), Error> {
+        self.0.put(block).await
+    }
+
+    pub async fn finish(mut self) -> std::io::Result<()> {
+        self.0.shutdown().await
+    }
+}

@@ -1,0 +1,234 @@
+//! Keeps the files on this node's disk as the shards know them: deletes what no row needs, and fetches copies that are missing.
+//!
+//! All times follow from `storage.reclaim_ms`, within which deleted files must be gone.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use roost_base::metrics;
+use roost_base::types::ShardId;
+use roost_cluster::blobs::{BLOCK_BYTES, BlobId, Blobs};
+use roost_cluster::replica;
+use roost_cluster::replica::{Replica, reader};
+use roost_proto::peer::media_request::Step;
+use roost_proto::peer::{FindMedia, shard_request, shard_response};
+use roost_proto::storage;
+use roost_state::shard::read::MediaPage;
+use tokio::time::{Instant, sleep};
+
+use super::{BLOCK_WITHIN, BlobKey, Media};
+use crate::limiter::Caller;
+
+/// A round is followed by a pause of this many times its length, so that many files cost little. But at most by so many
+/// [intervals](interval), because files must be deleted and copied in time.
+const PAUSES: u32 = 10;
+const INTERVALS_MAX: u32 = 5;
+
+/// Time between two rounds: a minute by default.
+pub(super) fn interval(media: &Media) -> Duration {
+    reclaim(media) / 60
+}
+
+/// A younger file is left alone: ten minutes by default. Its upload may have begun after the shard was asked.
+pub(super) fn grace(media: &Media) -> Duration {
+    reclaim(media) / 6
+}
+
+/// Copies are fetched for so long in one round, so that the next one can delete files: five minutes by default.
+fn fetch_for(media: &Media) -> Duration {
+    reclaim(media) / 12
+}
+
+/// `storage.reclaim_ms`.
+pub(super) fn reclaim(media: &Media) -> Duration {
+    Duration::from_millis(media.context().config.storage.reclaim_ms)
+}
+
+/// Files that a shard's leader is asked about in one request.
+const ASKED_MAX: usize = 16_384;
+
+/// Runs until the node stops.
+pub(super) async fn run(media: Arc<Media>) {
+    let mut took = Duration::ZERO;
+    loop {
+        let interval = interval(&media);
+        sleep((took * PAUSES).clamp(interval, interval * INTERVALS_MAX)).await;
+        let began = Instant::now();
+        if let Err(error) = clean(&media).await {
+            tracing::warn!(%error, "files of users that are no longer needed cannot be deleted");
+        }
+        fetch_missing(&media).await;
+        took = began.elapsed();
+    }
+}
+
+/// Deletes the files that no row needs, and those that moved away with their shard. Only the shards' leaders know which these are: a
+/// replica of this node may lag.
+async fn clean(media: &Media) -> io::Result<()> {
+    let blobs = &media.context().blobs;
+    let is_here = |shard| media.holders(shard).contains(&media.context().me);
+    let mut old: BTreeMap<ShardId, Vec<BlobId>> = BTreeMap::new();
+    for found in on_disk(blobs, Blobs::list).await? {
+        // A node that leaves need not wait.
+        if found.age > grace(media) || !is_here(found.shard) {
+            old.entry(found.shard).or_default().push(found.id);
+        }
+    }
+    for (shard, ids) in old {
+        let ids = if is_here(shard) {
+            unknown(media, shard, ids).await
+        } else {
+            ids
+        };
+        for ids in ids.chunks(ASKED_MAX) {
+            let Some(known) = known(media, shard, ids).await else {
+                tracing::warn!(%shard, "files that may not be needed any more wait for their shard");
+                break;
+            };
+            for id in ids.iter().copied() {
+                let is_needed =
+                    known.contains(&id) && (is_here(shard) || !has_moved(media, (shard, id)).await);
+                if is_needed {
+                    continue;
+                }
+                if let Err(error) = on_disk(blobs, move |blobs| blobs.delete(shard, id)).await {
+                    tracing::warn!(%error, "a user's file is deleted later");
+                }
+            }
+        }
+    }
+    on_disk(blobs, Blobs::count).await
+}
+
+/// Those of these files that this node's replica of the shard does not know. The leader need not be asked about the others: if the replica
+/// lags, they are deleted in a later round.
+async fn unknown(media: &Media, shard: ShardId, ids: Vec<BlobId>) -> Vec<BlobId> {
+    let replicas = media.router.replicas.all();
+    let Some(replica) = replicas.iter().find(|replica| replica.shard() == shard) else {
+        return ids;
+    };
+    let (mut ids, mut after): (BTreeSet<_>, _) = (ids.into_iter().collect(), None);
+    while let Ok(page) = page(replica, &mut after) {
+        if page.is_empty() {
+            break;
+        }
+        for (_, id, _) in page.iter().filter(|(.., row)| !row.is_in_bucket) {
+            if let Some(id) = BlobId::parse(id) {
+                ids.remove(&id);
+            }
+        }
+        tokio::task::yield_now().await;
+    }
+    ids.into_iter().collect()
+}
+
+/// The next page of the files that a replica knows. It is empty behind the last one.
+pub(super) fn page(
+    replica: &Replica,
+    after: &mut Option<(String, String)>,
+) -> Result<MediaPage, replica::Error> {
+    let page = reader(&replica.view()).media_page(after);
+    page.map_err(|error| replica.read_failed(error))
+}
+
+/// Those of these files that disks must have. `None` if the shard's leader does not answer.
+async fn known(media: &Media, shard: ShardId, ids: &[BlobId]) -> Option<BTreeSet<BlobId>> {
+    let request = shard_request::Request::FindMedia(FindMedia {
+        ids: ids.iter().map(ToString::to_string).collect(),
+    });
+    match media.limiter.query(&Caller::Trusted, shard, request).await {
+        Ok(shard_response::Response::Media(found)) => {
+            let ids = found.ids.iter().filter_map(|id| BlobId::parse(id));
+            Some(ids.collect())
+        }
+        _ => None,
+    }
+}
+
+/// Whether all nodes that are to have this file have it.
+async fn has_moved(media: &Media, key: BlobKey) -> bool {
+    let nodes = media.holders(key.0);
+    let looks = nodes
+        .iter()
+        .map(|node| media.call(*node, key, Step::Look(true), BLOCK_WITHIN));
+    let mut answers = join_all(looks).await.into_iter();
+    !nodes.is_empty() && answers.all(|answer| answer.is_some_and(|answer| answer.is_whole))
+}
+
+/// Fetches the files that this node's replicas know and its disk lacks.
+async fn fetch_missing(media: &Media) {
+    let (began, mut missing) = (Instant::now(), 0);
+    for replica in media.router.replicas.all() {
+        let mut after = None;
+        // A replica that cannot be read is replaced.
+        while let Ok(page) = page(&replica, &mut after) {
+            if page.is_empty() {
+                break;
+            }
+            for (_, id, row) in page {
+                let is_over = row.expires_ms <= (media.context().wall)();
+                let Some(blob) = BlobId::parse(&id).filter(|_| !is_over && !row.is_in_bucket)
+                else {
+                    continue;
+                };
+                let has_time =
+                    began.elapsed() < fetch_for(media) && !media.context().health.files_low();
+                match is_here(media, (replica.shard(), blob), &row, has_time).await {
+                    Ok(true) => {}
+                    Ok(false) => missing += 1,
+                    Err(error) => {
+                        missing += 1;
+                        tracing::warn!(%error, "a copy of a user's file cannot be stored");
+                    }
+                }
+            }
+        }
+    }
+    metrics::MISSING_FILES.handle().set(f64::from(missing));
+}
+
+async fn is_here(
+    media: &Media,
+    key: BlobKey,
+    row: &storage::Media,
+    may_fetch: bool,
+) -> io::Result<bool> {
+    let look = move |blobs: &Blobs| blobs.look(key.0, key.1);
+    let stored = on_disk(&media.context().blobs, look).await?;
+    if stored.is_whole || !row.is_whole {
+        return Ok(true);
+    }
+    Ok(may_fetch && fetch(media, key, row).await?)
+}
+
+/// Copies a file from another node. False if none has it now.
+async fn fetch(media: &Media, key: BlobKey, row: &storage::Media) -> io::Result<bool> {
+    let blobs = &media.context().blobs;
+    let (shard, id) = key;
+    for number in 0..row.size.div_ceil(BLOCK_BYTES as u64) {
+        let Some(block) = media.read_at(key, number).await else {
+            return Ok(false);
+        };
+        let offset = number * BLOCK_BYTES as u64;
+        on_disk(blobs, move |blobs| blobs.write(shard, id, offset, &block)).await?;
+    }
+    let size = row.size;
+    let digest = on_disk(blobs, move |blobs| blobs.seal(shard, id, size)).await?;
+    if digest == row.digest {
+        return Ok(true);
+    }
+    on_disk(blobs, move |blobs| blobs.delete(shard, id)).await?;
+    Ok(false)
+}
+
+async fn on_disk<T: Send + 'static>(
+    blobs: &Arc<Blobs>,
+    work: impl FnOnce(&Blobs) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let blobs = Arc::clone(blobs);
+    let done = tokio::task::spawn_blocking(move || work(&blobs)).await;
+    done.map_err(io::Error::other)?
+}

@@ -1,0 +1,144 @@
+//! Moves whole files from the nodes' disks to the cluster's bucket, and deletes there what no row needs. The leader of a shard does
+//! both. While the bucket does not answer, files stay on the disks of a majority, and clients notice nothing.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use roost_base::metrics;
+use roost_cluster::blobs::{BLOCK_BYTES, BlobId};
+use roost_cluster::replica::Replica;
+use roost_proto::storage::{ChangeMedia, change_media, command};
+use roost_state::shard::read::MediaPage;
+use tokio::time::{Instant, sleep};
+
+use super::bucket::{Bucket, HEARTBEAT_EVERY};
+use super::{BlobKey, Media, reconciler};
+
+/// Files that are moved at the same time.
+const MOVES_MAX: usize = 4;
+
+/// Runs until the node stops.
+pub(super) async fn run(media: Arc<Media>) {
+    let Some(bucket) = &media.bucket else {
+        return;
+    };
+    let mut swept = Instant::now();
+    let mut heartbeat: Option<Instant> = None;
+    loop {
+        sleep(reconciler::interval(&media)).await;
+        let sweeps = swept.elapsed() >= reconciler::reclaim(&media) / 2;
+        if sweeps {
+            swept = Instant::now();
+        }
+        if heartbeat.is_none_or(|at| at.elapsed() >= HEARTBEAT_EVERY) {
+            match bucket.write_heartbeat().await {
+                Ok(()) => heartbeat = Some(Instant::now()),
+                // The round reports a bucket that is down.
+                Err(error) => tracing::debug!(%error, "cannot write the heartbeat to the bucket"),
+            }
+        }
+        if let Err(error) = round(&media, bucket, sweeps).await {
+            metrics::FAILED_MOVES.handle().increment(1);
+            tracing::warn!("the bucket for files of users does not work: {error:#}");
+        }
+    }
+}
+
+/// Ends with the first failure, because the bucket is then likely to fail again.
+async fn round(media: &Media, bucket: &Bucket, sweeps: bool) -> Result<()> {
+    for replica in media.router.replicas.all() {
+        if !replica.serves() {
+            continue;
+        }
+        move_files(media, bucket, &replica).await?;
+        if sweeps {
+            sweep(media, bucket, &replica).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Moves the whole files of a shard that this replica leads.
+async fn move_files(media: &Media, bucket: &Bucket, replica: &Replica) -> Result<()> {
+    let mut after = None;
+    loop {
+        let page = reconciler::page(replica, &mut after)?;
+        if page.is_empty() {
+            return Ok(());
+        }
+        move_page(media, bucket, replica, page).await?;
+    }
+}
+
+async fn move_page(
+    media: &Media,
+    bucket: &Bucket,
+    replica: &Replica,
+    page: MediaPage,
+) -> Result<()> {
+    let waiting = page.into_iter();
+    let waiting = waiting.filter(|(_, _, row)| row.is_whole && !row.is_in_bucket);
+    let moves = waiting.map(|(owner, id, row)| async move {
+        let Some(blob) = BlobId::parse(&id) else {
+            return Ok(());
+        };
+        if !copy(media, bucket, (replica.shard(), blob), row.size).await? {
+            return Ok(());
+        }
+        let change = command::Command::ChangeMedia(ChangeMedia {
+            user: owner,
+            by_device: 0,
+            id,
+            step: Some(change_media::Step::Move(true)),
+        });
+        if let Err(error) = replica.propose(change).await {
+            tracing::debug!(%error, "a user's file is moved again later");
+        }
+        anyhow::Ok(())
+    });
+    stream::iter(moves)
+        .buffer_unordered(MOVES_MAX)
+        .try_collect()
+        .await
+}
+
+/// False if no node that has the file answers now.
+async fn copy(media: &Media, bucket: &Bucket, key: BlobKey, size: u64) -> Result<bool> {
+    let mut writer = bucket.write(key);
+    for number in 0..size.div_ceil(BLOCK_BYTES as u64) {
+        let Some(block) = media.read_at(key, number).await else {
+            return Ok(false);
+        };
+        writer.put(block).await.context("it takes no files")?;
+    }
+    writer.finish().await.context("it takes no files")?;
+    Ok(true)
+}
+
+/// Deletes the objects of a shard that have no row any more.
+async fn sweep(media: &Media, bucket: &Bucket, replica: &Replica) -> Result<()> {
+    let shard = replica.shard();
+    let now_ms = (media.context().wall)();
+    let grace_ms = reconciler::grace(media).as_millis() as u64;
+    let old = bucket.list(shard, now_ms.saturating_sub(grace_ms));
+    let old = old.await.context("it does not list its files")?;
+    let (mut known, mut after) = (BTreeSet::new(), None);
+    loop {
+        let page = reconciler::page(replica, &mut after)?;
+        if page.is_empty() {
+            break;
+        }
+        known.extend(page.iter().filter_map(|(_, id, _)| BlobId::parse(id)));
+        tokio::task::yield_now().await;
+    }
+    // A replica that has left this node meanwhile has no rows any more.
+    if !replica.serves() {
+        return Ok(());
+    }
+    for id in old.into_iter().filter(|id| !known.contains(id)) {
+        bucket.delete((shard, id)).await;
+    }
+    Ok(())
+}

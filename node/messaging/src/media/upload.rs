@@ -1,0 +1,173 @@
+//! Uploads: the bytes of a new file come to a majority of its nodes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use roost_base::types::{NodeId, user_hash};
+use roost_cluster::blobs::BLOCK_BYTES;
+use roost_cluster::router::client_errors;
+use roost_proto::peer::media_request::Step;
+use roost_proto::peer::{MediaResponse, WriteMedia};
+use roost_proto::storage::change_media;
+use roost_proto::v1::{Code, Error};
+
+use super::{BLOCK_WITHIN, DIGEST_BYTES, File, Media};
+use crate::accounts::Identity;
+
+/// Time limit for a node to sync and check a whole file.
+const SEAL_WITHIN: Duration = Duration::from_secs(60);
+/// Bytes of an upload between two looks whether its file still exists.
+const LOOK_BYTES: u64 = 1 << 20;
+
+impl Media {
+    /// How many bytes of an upload a majority of its nodes has. The last byte only counts when the file is whole: a client that sends
+    /// it again also repeats an end that has failed.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE` without a majority.
+    pub async fn stored(&self, file: &File) -> Result<u64, Error> {
+        if file.row.is_whole {
+            return Ok(file.row.size);
+        }
+        let nodes = self.holders(file.shard);
+        let key = (file.shard, file.id);
+        let looks = nodes
+            .iter()
+            .map(|node| self.call(*node, key, Step::Look(true), BLOCK_WITHIN));
+        let mut stored: Vec<u64> = join_all(looks)
+            .await
+            .into_iter()
+            .flatten()
+            .map(|answer| answer.stored.min(file.row.size - 1))
+            .collect();
+        stored.sort_unstable_by(|a, b| b.cmp(a));
+        let majority = nodes.len() / 2;
+        stored.get(majority).copied().ok_or_else(without_majority)
+    }
+
+    /// Continues an upload of this user at this offset, which [`Media::stored`] has given.
+    #[must_use]
+    pub fn write(self: &Arc<Self>, by: Identity, file: File, offset: u64) -> Writer {
+        let nodes = self.holders(file.shard);
+        Writer {
+            media: Arc::clone(self),
+            by,
+            majority: nodes.len() / 2 + 1,
+            nodes,
+            file,
+            offset,
+        }
+    }
+}
+
+/// Brings the bytes of an upload to its nodes. A node that fails once is left out; the file's keeper brings it the rest later.
+pub struct Writer {
+    media: Arc<Media>,
+    by: Identity,
+    file: File,
+    nodes: Vec<NodeId>,
+    majority: usize,
+    /// Where the next bytes go.
+    pub offset: u64,
+}
+
+impl Writer {
+    /// Whether all bytes are there.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.offset == self.file.row.size
+    }
+
+    /// Stores the next bytes, at most [`BLOCK_BYTES`], when it is their turn.
+    ///
+    /// # Errors
+    /// `TOO_LARGE` beyond the announced size. `NOT_FOUND` if the file was deleted meanwhile. `UNAVAILABLE` without a majority.
+    pub async fn write(&mut self, bytes: Bytes) -> Result<(), Error> {
+        debug_assert!(bytes.len() <= BLOCK_BYTES);
+        let end = self.offset + bytes.len() as u64;
+        if end > self.file.row.size {
+            let why = "there are more bytes than announced";
+            return Err(client_errors::last(Code::TooLarge, why));
+        }
+        let user = user_hash(self.by.user.as_str());
+        let turn = self.media.upload_turns.acquire(user).await;
+        self.media.uploads.wait(bytes.len()).await;
+        drop(turn);
+        if end / LOOK_BYTES > self.offset / LOOK_BYTES {
+            self.look().await?;
+        }
+        let step = Step::Write(WriteMedia {
+            offset: self.offset,
+            checksum: crc32c::crc32c(&bytes),
+            bytes,
+        });
+        let answers = self.call_all(step, BLOCK_WITHIN).await;
+        self.nodes = answers
+            .into_iter()
+            .filter(|(_, answer)| answer.stored >= end)
+            .map(|(node, _)| node)
+            .collect();
+        if self.nodes.len() < self.majority {
+            return Err(without_majority());
+        }
+        self.offset = end;
+        Ok(())
+    }
+
+    /// Deletes the bytes if the file was deleted meanwhile, because they would not count for their user.
+    async fn look(&self) -> Result<(), Error> {
+        let id = self.file.id.to_string();
+        let found = self.media.find(&self.by, self.by.user.as_str(), &id).await;
+        if matches!(&found, Err(error) if error.code() == Code::NotFound) {
+            self.media.delete((self.file.shard, self.file.id)).await;
+        }
+        found.map(drop)
+    }
+
+    async fn call_all(&self, step: Step, within: Duration) -> Vec<(NodeId, MediaResponse)> {
+        let key = (self.file.shard, self.file.id);
+        let calls = self.nodes.iter().map(async |node| {
+            let answer = self.media.call(*node, key, step.clone(), within).await;
+            answer.map(|answer| (*node, answer))
+        });
+        join_all(calls).await.into_iter().flatten().collect()
+    }
+
+    /// Ends the upload: the file is then on the disks of a majority, and may be read. This goes on when the caller gives up. Otherwise
+    /// a client could make the nodes check the same file again and again.
+    ///
+    /// # Errors
+    /// `INVALID` if the content is not what the client has announced; then the file is deleted. `UNAVAILABLE` without a majority.
+    pub async fn finish(self) -> Result<(), Error> {
+        let sealing = tokio::spawn(self.seal());
+        sealing.await.unwrap_or_else(|_| Err(without_majority()))
+    }
+
+    async fn seal(self) -> Result<(), Error> {
+        let sealed = self
+            .call_all(Step::Seal(self.file.row.size), SEAL_WITHIN)
+            .await;
+        let digests = || sealed.iter().map(|(_, answer)| &answer.digest);
+        let agreed = digests().find(|digest| {
+            let same = digests().filter(|other| other == digest);
+            digest.len() == DIGEST_BYTES && same.count() >= self.majority
+        });
+        let digest = agreed.ok_or_else(without_majority)?.clone();
+        let id = self.file.id.to_string();
+        let wanted = &self.file.row.digest;
+        if !wanted.is_empty() && *wanted != digest {
+            self.media.forget(&self.by, &id).await?;
+            let why = "the content has another SHA-256 than announced; the file is deleted";
+            return Err(client_errors::last(Code::Invalid, why));
+        }
+        let whole = change_media::Step::Whole(digest);
+        self.media.change(&self.by, &id, whole).await
+    }
+}
+
+fn without_majority() -> Error {
+    let why = "too few of the nodes that store this file answer and have room; continue later";
+    client_errors::retryable(Code::Unavailable, why, 0)
+}

@@ -1,0 +1,110 @@
+//! Apple Push Notification service, over HTTP/2 with a signed token.
+//!
+//! iOS shows an alert for each wake-up. Its text is the app's own, under the key `ROOST_MESSAGE` or `ROOST_CALL`, and the app's
+//! notification service may replace it by the message that it has fetched.
+
+use parking_lot::Mutex;
+use reqwest::{Client, StatusCode, header};
+use roost_base::config::Push;
+use serde_json::{Value, json};
+
+use super::jwt::Key;
+use super::{Call, Error};
+use crate::jobs::http_client::{Unusable, builder};
+
+/// Apple refuses tokens that are older than an hour, and those that are renewed more often than every 20 minutes.
+const TOKEN_MS: u64 = 40 * 60 * 1000;
+
+pub(super) struct Apns {
+    http: Client,
+    url: String,
+    key: Key,
+    key_id: String,
+    team: String,
+    topic: String,
+    /// The signed token, and when it was made.
+    token: Mutex<Option<(String, u64)>>,
+}
+
+impl Apns {
+    pub(super) fn load(settings: &Push) -> Result<Option<Self>, Unusable> {
+        if settings.apns_key_file.as_os_str().is_empty() {
+            return Ok(None);
+        }
+        let url = settings.apns_url.trim_end_matches('/').to_owned();
+        let client = if url.starts_with("https:") {
+            builder()
+        } else {
+            builder().tls_certs_only([])
+        };
+        let client = client.http2_prior_knowledge().build();
+        Ok(Some(Self {
+            http: client.map_err(|source| Unusable::Tls {
+                setting: "push.apns_url",
+                source,
+            })?,
+            url,
+            key: Key::read_ec("push.apns_key_file", &settings.apns_key_file)?,
+            key_id: settings.apns_key_id.clone(),
+            team: settings.apns_team.clone(),
+            topic: settings.apns_topic.clone(),
+            token: Mutex::default(),
+        }))
+    }
+
+    pub(super) async fn call(&self, call: &Call<'_>) -> Result<(), Error> {
+        let expires_at = (call.now_ms / 1000).saturating_add(call.valid_for.as_secs());
+        let (text, level) = if call.urgent {
+            ("ROOST_CALL", "time-sensitive")
+        } else {
+            ("ROOST_MESSAGE", "active")
+        };
+        let body = json!({"aps": {
+            "alert": { "loc-key": text },
+            "interruption-level": level,
+            "mutable-content": 1,
+            "sound": "default",
+        }});
+        let request = self
+            .http
+            .post(format!("{}/3/device/{}", self.url, call.target.token));
+        let request = request
+            .header(
+                header::AUTHORIZATION,
+                format!("bearer {}", self.signed(call.now_ms)),
+            )
+            .header("apns-topic", &self.topic)
+            .header("apns-push-type", "alert")
+            .header("apns-priority", 10)
+            .header("apns-expiration", expires_at)
+            .header("apns-collapse-id", "messages")
+            .body(body.to_string());
+        let answer = request.send().await;
+        let answer = answer.map_err(|error| Error::NoAnswer(error.without_url()))?;
+        match answer.status() {
+            status if status.is_success() => Ok(()),
+            StatusCode::GONE => Err(Error::InvalidToken),
+            status => {
+                let reason = answer.text().await.unwrap_or_default();
+                let reason: Value = serde_json::from_str(&reason).unwrap_or_default();
+                match reason["reason"].as_str() {
+                    Some("BadDeviceToken" | "DeviceTokenNotForTopic") => Err(Error::InvalidToken),
+                    _ => Err(Error::Refused { status }),
+                }
+            }
+        }
+    }
+
+    fn signed(&self, now_ms: u64) -> String {
+        let mut known = self.token.lock();
+        match &*known {
+            Some((token, made_ms)) if now_ms.abs_diff(*made_ms) < TOKEN_MS => token.clone(),
+            _ => {
+                let claims = json!({ "iss": self.team, "iat": now_ms / 1000 });
+                let token = self.key.sign(&self.key_id, &claims);
+                *known = Some((token.clone(), now_ms));
+                token
+            }
+        }
+    }
+}

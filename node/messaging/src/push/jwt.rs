@@ -1,0 +1,85 @@
+//! Signed tokens (RFC 7519) with which a node shows a push service who it is.
+//!
+//! They are made with ring, the cryptography of TLS here: the crates for this format bring a second one.
+
+use std::path::Path;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use ring::rand::SystemRandom;
+use ring::signature::{self, EcdsaKeyPair, KeyPair as _, RsaKeyPair};
+use rustls::pki_types::PrivatePkcs8KeyDer;
+use rustls::pki_types::pem::PemObject as _;
+use serde_json::{Value, json};
+
+use crate::jobs::http_client::{Unusable, read_secret};
+
+/// A secret key from a PEM file, PKCS #8.
+pub(super) enum Key {
+    /// On the curve P-256, for ES256.
+    Ec(EcdsaKeyPair),
+    /// For RS256.
+    Rsa(RsaKeyPair),
+}
+
+impl Key {
+    /// The P-256 key in the file that a setting names.
+    pub(super) fn read_ec(setting: &'static str, path: &Path) -> Result<Self, Unusable> {
+        let pem = read_secret(setting, path)?;
+        let key = PrivatePkcs8KeyDer::from_pem_slice(pem.as_bytes()).ok();
+        let key = key.and_then(|key| {
+            let algorithm = &signature::ECDSA_P256_SHA256_FIXED_SIGNING;
+            let key = key.secret_pkcs8_der();
+            EcdsaKeyPair::from_pkcs8(algorithm, key, &SystemRandom::new()).ok()
+        });
+        key.map(Self::Ec).ok_or_else(|| Unusable::Content {
+            setting,
+            path: path.to_owned(),
+            why: "has no key of the curve P-256 (PEM, PKCS #8)",
+        })
+    }
+
+    /// An RSA key in PEM.
+    pub(super) fn rsa(pem: &str) -> Option<Self> {
+        let key = PrivatePkcs8KeyDer::from_pem_slice(pem.as_bytes()).ok()?;
+        let key = RsaKeyPair::from_pkcs8(key.secret_pkcs8_der());
+        key.ok().map(Self::Rsa)
+    }
+
+    /// The public key: for P-256 the uncompressed point, 65 bytes.
+    pub(super) fn public(&self) -> &[u8] {
+        match self {
+            Self::Ec(key) => key.public_key().as_ref(),
+            Self::Rsa(key) => key.public_key().as_ref(),
+        }
+    }
+
+    /// A token with these claims, in the compact form (RFC 7515, section 7.1).
+    pub(super) fn sign(&self, key_id: &str, claims: &Value) -> String {
+        let algorithm = match self {
+            Self::Ec(_) => "ES256",
+            Self::Rsa(_) => "RS256",
+        };
+        let mut header = json!({ "typ": "JWT", "alg": algorithm });
+        if !key_id.is_empty() {
+            header["kid"] = key_id.into();
+        }
+        let encoded = |part: &Value| URL_SAFE_NO_PAD.encode(part.to_string());
+        let signed = format!("{}.{}", encoded(&header), encoded(claims));
+        let random = SystemRandom::new();
+        let signature = match self {
+            Self::Ec(key) => {
+                let signature = key.sign(&random, signed.as_bytes());
+                signature.map(|signature| signature.as_ref().to_vec())
+            }
+            Self::Rsa(key) => {
+                let mut signature = vec![0; key.public().modulus_len()];
+                let algorithm = &signature::RSA_PKCS1_SHA256;
+                let done = key.sign(algorithm, &random, signed.as_bytes(), &mut signature);
+                done.map(|()| signature)
+            }
+        };
+        let signature = signature.expect("the system has random numbers");
+        format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature))
+    }
+}

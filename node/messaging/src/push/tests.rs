@@ -1,0 +1,336 @@
+#![allow(clippy::unwrap_used)]
+
+use std::fs;
+use std::path::PathBuf;
+
+use axum::body::{Body, to_bytes};
+use axum::extract::Request;
+use axum::http::Response as Answer;
+use axum::http::request::Parts;
+use base64::Engine as _;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use hyper::server::conn::{http1, http2};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::service::TowerToHyperService;
+use ring::rand::SystemRandom;
+use ring::signature::{self as rings, EcdsaKeyPair, UnparsedPublicKey};
+use roost_cluster::testing::{NOON_MS, SHARD, Script, answered, router};
+use roost_proto::storage::{Job, JobId};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
+
+use super::jwt::Key;
+use super::*;
+use crate::jobs::Worker;
+
+/// Made for this test, by `openssl genpkey -algorithm RSA`.
+const RSA_KEY: &str = include_str!("test_key.pem");
+
+/// A server for all push services. It answers as `answer` says, and passes every request on.
+struct Server {
+    url: String,
+    requests: mpsc::Receiver<(Parts, String)>,
+}
+
+impl Server {
+    async fn start(is_http2: bool, answer: fn(&str) -> (u16, Value)) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let (sender, requests) = mpsc::channel(64);
+        let service = axum::Router::new().fallback(move |request: Request| {
+            let sender = sender.clone();
+            async move {
+                let (head, body) = request.into_parts();
+                let body = to_bytes(body, 1 << 16).await.unwrap();
+                let (status, json) = answer(head.uri.path());
+                let body = String::from_utf8(body.to_vec()).unwrap();
+                sender.send((head, body)).await.unwrap();
+                let answer = Answer::builder().status(status);
+                answer.body(Body::from(json.to_string())).unwrap()
+            }
+        });
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let (stream, service) = (TokioIo::new(stream), service.clone());
+                let service = TowerToHyperService::new(service);
+                tokio::spawn(async move {
+                    if is_http2 {
+                        let server = http2::Builder::new(TokioExecutor::new());
+                        drop(server.serve_connection(stream, service).await);
+                    } else {
+                        drop(
+                            http1::Builder::new()
+                                .serve_connection(stream, service)
+                                .await,
+                        );
+                    }
+                });
+            }
+        });
+        Self { url, requests }
+    }
+
+    /// The next request: its path, a header by name, and its body.
+    async fn next(&mut self) -> (String, impl Fn(&str) -> String + use<>, String) {
+        let (head, body) = self.requests.recv().await.unwrap();
+        let path = head.uri.path().to_owned();
+        let header = move |name: &str| head.headers[name].to_str().unwrap().to_owned();
+        (path, header, body)
+    }
+}
+
+/// A file with a new P-256 key, and the public key.
+fn ec_key(directory: &TempDir) -> (PathBuf, Vec<u8>) {
+    let algorithm = &rings::ECDSA_P256_SHA256_FIXED_SIGNING;
+    let random = SystemRandom::new();
+    let key = EcdsaKeyPair::generate_pkcs8(algorithm, &random).unwrap();
+    let pem = format!(
+        "-----BEGIN PRIVATE KEY-----\n{}\n-----END PRIVATE KEY-----\n",
+        STANDARD.encode(key.as_ref())
+    );
+    let path = directory.path().join("key.pem");
+    fs::write(&path, pem).unwrap();
+    let public = Key::read_ec("push.test", &path);
+    (path, public.unwrap().public().to_vec())
+}
+
+/// The header and claims of a token, if the key has signed it.
+fn verified(
+    token: &str,
+    algorithm: &'static dyn ring::signature::VerificationAlgorithm,
+    key: &[u8],
+) -> (Value, Value) {
+    let (signed, signature) = token.rsplit_once('.').unwrap();
+    let signature = URL_SAFE_NO_PAD.decode(signature).unwrap();
+    let key = UnparsedPublicKey::new(algorithm, key);
+    key.verify(signed.as_bytes(), &signature).unwrap();
+    let (header, claims) = signed.split_once('.').unwrap();
+    let json = |part| serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part).unwrap()).unwrap();
+    (json(header), json(claims))
+}
+
+fn target(service: PushService, token: &str) -> PushTarget {
+    PushTarget {
+        device: 2,
+        service: service.into(),
+        token: token.to_owned(),
+    }
+}
+
+async fn call(settings: &Push, target: &PushTarget, urgent: bool) -> Result<(), Error> {
+    let call = Call {
+        user: "+4915100000001",
+        target,
+        urgent,
+        now_ms: NOON_MS,
+        valid_for: Duration::from_secs(60),
+    };
+    Services::load(settings).unwrap().call(&call).await
+}
+
+#[tokio::test]
+async fn a_browser_is_woken_by_a_signed_call_without_content() {
+    let directory = tempfile::tempdir().unwrap();
+    let (web_key_file, public) = ec_key(&directory);
+    let mut server = Server::start(false, |path| match path {
+        "/gone" => (404, Value::Null),
+        _ => (201, Value::Null),
+    })
+    .await;
+    let settings = Push {
+        web_key_file,
+        web_contact: "mailto:admin@example.com".to_owned(),
+        web_hosts: vec!["127.0.0.1".to_owned()],
+        ..Push::default()
+    };
+    let subscription = target(PushService::Web, &format!("{}/s/1", server.url));
+    call(&settings, &subscription, true).await.unwrap();
+    let (path, header, body) = server.next().await;
+    assert_eq!((path.as_str(), body.as_str()), ("/s/1", ""));
+    assert_eq!(
+        (header("ttl"), header("urgency")),
+        ("60".to_owned(), "high".to_owned())
+    );
+    let authorization = header("authorization");
+    let token = authorization.strip_prefix("vapid t=").unwrap();
+    let (token, key) = token.split_once(", k=").unwrap();
+    assert_eq!(URL_SAFE_NO_PAD.decode(key).unwrap(), public);
+    let (head, claims) = verified(token, &rings::ECDSA_P256_SHA256_FIXED, &public);
+    assert_eq!(head, json!({ "typ": "JWT", "alg": "ES256" }));
+    assert_eq!(claims["aud"], server.url);
+    assert_eq!(claims["exp"], NOON_MS / 1000 + 12 * 60 * 60);
+    let gone = target(PushService::Web, &format!("{}/gone", server.url));
+    let error = call(&settings, &gone, false).await.unwrap_err();
+    assert!(matches!(error, Error::InvalidToken), "{error}");
+}
+
+/// Clients name the address to call, so only the services of browsers are called.
+#[test]
+fn only_known_hosts_are_called() {
+    let hosts = Push::default().web_hosts;
+    for (token, is_called) in [
+        ("https://fcm.googleapis.com/fcm/send/abc", true),
+        (
+            "https://updates.push.services.mozilla.com/wpush/v2/abc",
+            true,
+        ),
+        ("http://fcm.googleapis.com/fcm/send/abc", false),
+        ("https://evil.example/fcm.googleapis.com", false),
+        ("https://evilpush.services.mozilla.com.example/", false),
+        ("https://fcm.googleapis.com@127.0.0.1/", false),
+        ("https://127.0.0.1:7650/", false),
+        ("file:///etc/passwd", false),
+        ("", false),
+    ] {
+        assert_eq!(
+            web_push::endpoint(&hosts, token).is_some(),
+            is_called,
+            "{token}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn apple_gets_a_signed_call_over_http2() {
+    let directory = tempfile::tempdir().unwrap();
+    let (apns_key_file, public) = ec_key(&directory);
+    let mut server = Server::start(true, |path| match path {
+        "/3/device/bad" => (400, json!({ "reason": "BadDeviceToken" })),
+        "/3/device/0ff" => (400, json!({ "reason": "BadTopic" })),
+        _ => (200, Value::Null),
+    })
+    .await;
+    let settings = Push {
+        apns_key_file,
+        apns_key_id: "KEY".to_owned(),
+        apns_team: "TEAM".to_owned(),
+        apns_topic: "app.example".to_owned(),
+        apns_url: server.url.clone(),
+        ..Push::default()
+    };
+    call(&settings, &target(PushService::Apns, "0a"), false)
+        .await
+        .unwrap();
+    let (path, header, body) = server.next().await;
+    assert_eq!(path, "/3/device/0a");
+    assert_eq!(header("apns-topic"), "app.example");
+    assert_eq!(header("apns-expiration"), (NOON_MS / 1000 + 60).to_string());
+    let body: Value = serde_json::from_str(&body).unwrap();
+    assert_eq!(body["aps"]["alert"], json!({ "loc-key": "ROOST_MESSAGE" }));
+    let authorization = header("authorization");
+    let token = authorization.strip_prefix("bearer ").unwrap();
+    let (head, claims) = verified(token, &rings::ECDSA_P256_SHA256_FIXED, &public);
+    assert_eq!(head["kid"], "KEY");
+    assert_eq!(claims, json!({ "iss": "TEAM", "iat": NOON_MS / 1000 }));
+    let refused = async |token| call(&settings, &target(PushService::Apns, token), false).await;
+    assert!(matches!(refused("bad").await, Err(Error::InvalidToken)));
+    let error = refused("0ff").await.unwrap_err();
+    assert!(matches!(error, Error::Refused { .. }), "{error}");
+}
+
+#[tokio::test]
+async fn google_gives_an_access_token_first() {
+    let directory = tempfile::tempdir().unwrap();
+    let fcm_account_file = directory.path().join("account.json");
+    let mut server = Server::start(false, |path| match path {
+        "/token" => (200, json!({ "access_token": "access", "expires_in": 3600 })),
+        "/v1/projects/app/messages:send" => (200, Value::Null),
+        _ => (
+            404,
+            json!({ "error": { "details": [{ "errorCode": "UNREGISTERED" }] } }),
+        ),
+    })
+    .await;
+    let account = |project| {
+        let token_url = format!("{}/token", server.url);
+        let account = json!({
+            "project_id": project,
+            "client_email": "roost@app.example",
+            "private_key": RSA_KEY,
+            "token_uri": token_url,
+        });
+        fs::write(&fcm_account_file, account.to_string()).unwrap();
+    };
+    account("app");
+    let settings = Push {
+        fcm_account_file: fcm_account_file.clone(),
+        fcm_url: server.url.clone(),
+        ..Push::default()
+    };
+    let phone = target(PushService::Fcm, "phone");
+    call(&settings, &phone, true).await.unwrap();
+    account("other");
+    let refused = call(&settings, &phone, true).await;
+    assert!(matches!(refused, Err(Error::InvalidToken)));
+    let (path, _, body) = server.next().await;
+    assert_eq!(path, "/token");
+    let (_, assertion) = body.split_once("&assertion=").unwrap();
+    let key = Key::rsa(RSA_KEY).unwrap();
+    let algorithm = &rings::RSA_PKCS1_2048_8192_SHA256;
+    let (_, claims) = verified(assertion, algorithm, key.public());
+    assert_eq!(claims["iss"], "roost@app.example");
+    let (_, header, body) = server.next().await;
+    assert_eq!(header("authorization"), "Bearer access");
+    let body: Value = serde_json::from_str(&body).unwrap();
+    assert_eq!(body["message"]["token"], "phone");
+    assert_eq!(body["message"]["android"]["ttl"], "60s");
+}
+
+/// Goal: a webhook that is down for a while gets the wake-up afterwards, and few calls meanwhile. Method: paused time, and jobs that
+/// are due again when their last attempt has said.
+#[tokio::test(start_paused = true)]
+async fn a_service_that_is_down_is_called_later() {
+    let directory = tempfile::tempdir().unwrap();
+    let secret_file = directory.path().join("secret");
+    fs::write(&secret_file, "secret").unwrap();
+    let mut server = Server::start(false, |_| (503, Value::Null)).await;
+    let settings = Push {
+        webhook_url: server.url.clone(),
+        webhook_secret_file: secret_file,
+        ..Push::default()
+    };
+    let script = Arc::new(Script::new(|_, _| {
+        answered(roost_proto::storage::outcome::Outcome::Done(
+            roost_proto::storage::Done::default(),
+        ))
+    }));
+    let router = router(&script);
+    let services = Arc::new(Services::load(&settings).unwrap());
+    let wakes = Wakes::new(Arc::clone(&router), services, PushService::Webhook);
+    let job = ExternalJob {
+        shard: SHARD,
+        id: JobId {
+            due_ms: NOON_MS,
+            number: 1,
+        },
+        job: Job {
+            failures: 0,
+            job: Some(job::Job::Wake(Wake {
+                user: "+4915100000001".to_owned(),
+                target: Some(target(PushService::Webhook, "phone")),
+                urgent: false,
+                planned_ms: NOON_MS,
+                expires_ms: NOON_MS + 86_400_000,
+                repeats: 0,
+            })),
+        },
+    };
+    let (sender, jobs) = mpsc::channel(1);
+    sender.send(job).await.unwrap();
+    drop(sender);
+    Worker::new(router, wakes).run(jobs).await;
+    let proposed = script.proposed();
+    let [roost_proto::storage::command::Command::FinishJob(finish)] = &proposed[..] else {
+        panic!("one command is expected: {proposed:?}");
+    };
+    assert_eq!(finish.retry_at_ms, NOON_MS + FIRST_RETRY_MS);
+    let mut calls = 0;
+    while let Ok((_, body)) = server.requests.try_recv() {
+        let told: Value = serde_json::from_str(&body).unwrap();
+        assert_eq!(told["token"], "phone");
+        calls += 1;
+    }
+    assert_eq!(calls, 1, "it waits in the timetable, not here");
+}

@@ -1,0 +1,87 @@
+//! The push services of browsers (RFC 8030). The server shows who it is with a signed token (VAPID, RFC 8292). A message without
+//! content needs no encryption.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use reqwest::{Client, StatusCode, Url, header};
+use roost_base::config::{Push, is_loopback};
+use serde_json::json;
+
+use super::jwt::Key;
+use super::{Call, Error, answer};
+use crate::jobs::http_client::{Unusable, client};
+
+/// Validity of a signed token. At most 24 hours (RFC 8292, section 2).
+const TOKEN_SECONDS: u64 = 12 * 60 * 60;
+
+pub(super) struct Web {
+    http: Client,
+    key: Key,
+    contact: String,
+    hosts: Vec<String>,
+}
+
+impl Web {
+    pub(super) fn load(settings: &Push) -> Result<Option<Self>, Unusable> {
+        if settings.web_key_file.as_os_str().is_empty() {
+            return Ok(None);
+        }
+        let setting = "push.web_key_file";
+        Ok(Some(Self {
+            http: client("https:").map_err(|source| Unusable::Tls { setting, source })?,
+            key: Key::read_ec(setting, &settings.web_key_file)?,
+            contact: settings.web_contact.clone(),
+            hosts: settings.web_hosts.clone(),
+        }))
+    }
+
+    pub(super) async fn call(&self, call: &Call<'_>) -> Result<(), Error> {
+        // A client has chosen the address. Only listed hosts are called, because others may be in the cluster's own network.
+        let endpoint = endpoint(&self.hosts, &call.target.token);
+        let endpoint = endpoint.ok_or(Error::NotConfigured)?;
+        let urgency = if call.urgent { "high" } else { "normal" };
+        let request = self.http.post(endpoint.clone());
+        let request = request
+            .header(
+                header::AUTHORIZATION,
+                self.authorization(&endpoint, call.now_ms),
+            )
+            .header(header::CONTENT_LENGTH, 0)
+            .header("TTL", call.valid_for.as_secs())
+            .header("Urgency", urgency)
+            // A newer wake-up replaces one that has not arrived.
+            .header("Topic", "messages");
+        match answer(request).await {
+            Err(Error::Refused { status }) if status == StatusCode::NOT_FOUND => {
+                Err(Error::InvalidToken)
+            }
+            answered => answered.map(drop),
+        }
+    }
+
+    pub(super) fn public_key(&self) -> String {
+        URL_SAFE_NO_PAD.encode(self.key.public())
+    }
+
+    fn authorization(&self, endpoint: &Url, now_ms: u64) -> String {
+        let claims = json!({
+            "aud": endpoint.origin().ascii_serialization(),
+            "exp": now_ms / 1000 + TOKEN_SECONDS,
+            "sub": self.contact,
+        });
+        let key = self.public_key();
+        format!("vapid t={}, k={key}", self.key.sign("", &claims))
+    }
+}
+
+/// The address of a subscription, if it is at one of these hosts. `*.push.example` stands for all hosts that end so.
+pub(super) fn endpoint(hosts: &[String], token: &str) -> Option<Url> {
+    let url = Url::parse(token).ok()?;
+    let host = url.host_str()?;
+    let is_known = hosts.iter().any(|known| match known.strip_prefix('*') {
+        Some(end) => host.ends_with(end),
+        None => host == known,
+    });
+    let is_encrypted = url.scheme() == "https" || is_loopback(&url);
+    (is_known && is_encrypted).then_some(url)
+}

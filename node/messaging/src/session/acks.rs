@@ -1,0 +1,311 @@
+//! A client's acknowledgements, read marks and receipt acknowledgements. They are proposed one at a time. An acknowledgement
+//! may overtake read marks, never the reverse. Waiting acknowledgements merge into one. Receipt acknowledgements have a delay
+//! of their own.
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use futures::future::BoxFuture;
+use roost_base::metrics;
+use roost_base::types::UserId;
+use roost_cluster::replica::Linger;
+use roost_cluster::replica::proposal::{encode, encode_lingering};
+use roost_cluster::router;
+use roost_cluster::router::client_errors;
+use roost_proto::storage::{self, Outcome, command, outcome};
+use roost_proto::v1::server_frame::Frame;
+use roost_proto::v1::{AckAnswer, Code, Cursor, Error, ReadAnswer, ReadMark};
+use tokio::runtime::Handle;
+use tokio::time::{Instant, Sleep, sleep_until};
+
+use super::SessionContext;
+
+/// Maximum number of waiting read marks; more are refused. Acknowledgements merge into one.
+const WAITING_MAX: usize = 256;
+
+/// What the client has acknowledged or marked as read, and is not yet committed.
+pub(super) struct Acks {
+    context: Arc<SessionContext>,
+    waiting: VecDeque<Pending>,
+    /// The revision up to which the client has all receipts, and the delay of its acknowledgement. No user waits for it.
+    receipts: Option<(u64, Linger)>,
+    /// Delays acknowledgements, so that several merge into one command. After a pause the first one leaves at once, so that the
+    /// sender of an occasional message soon sees it delivered.
+    linger: Linger,
+    timer: Option<Pin<Box<Sleep>>>,
+    in_flight: Option<BoxFuture<'static, Option<Frame>>>,
+}
+
+enum Pending {
+    /// `client_waits`: the client receives a backlog, and sends its next acknowledgement only after the answer to this one.
+    Ack {
+        cursor: Cursor,
+        client_waits: bool,
+    },
+    Read(ReadMark),
+    Receipts(u64),
+}
+
+impl Acks {
+    pub(super) fn new(context: Arc<SessionContext>) -> Self {
+        Self {
+            context,
+            waiting: VecDeque::new(),
+            receipts: None,
+            linger: Linger::over(),
+            timer: None,
+            in_flight: None,
+        }
+    }
+
+    /// The client has everything up to `cursor`; the caller has checked that it was handed out. `client_waits`: the client
+    /// receives a backlog.
+    pub(super) fn ack(&mut self, cursor: Cursor, client_waits: bool) {
+        // The merged acknowledgement is proposed before read marks that came in between. They only need it to come first.
+        let merged = self.waiting.iter_mut().find_map(|mark| match mark {
+            Pending::Ack {
+                cursor: last,
+                client_waits,
+            } if last.incarnation == cursor.incarnation => Some((last, client_waits)),
+            _ => None,
+        });
+        match merged {
+            Some((last, waits)) => {
+                last.seq = last.seq.max(cursor.seq);
+                *waits |= client_waits;
+            }
+            None => self.queue(Pending::Ack {
+                cursor,
+                client_waits,
+            }),
+        }
+    }
+
+    /// The client has read a conversation up to `mark`. Returns an answer only if the mark is refused.
+    pub(super) fn read(&mut self, mark: ReadMark) -> Option<ReadAnswer> {
+        let refuse = |mark: ReadMark, error: Error| {
+            Some(ReadAnswer {
+                from: mark.from,
+                up_to: mark.up_to,
+                error: Some(error),
+            })
+        };
+        if let Err(error) = UserId::parse(&mark.from) {
+            return refuse(mark, client_errors::last(Code::Invalid, &error.to_string()));
+        }
+        if self.waiting.len() >= WAITING_MAX {
+            return refuse(
+                mark,
+                client_errors::retryable(
+                    Code::Overloaded,
+                    "too many read marks are unanswered",
+                    50,
+                ),
+            );
+        }
+        self.queue(Pending::Read(mark));
+        None
+    }
+
+    /// The client has all receipts up to this revision.
+    pub(super) fn receipts(&mut self, revision: u64) {
+        let first = || (revision, Linger::begin());
+        let (last, _) = self.receipts.get_or_insert_with(first);
+        *last = revision.max(*last);
+    }
+
+    /// Proposes the next command and returns the answer for the client, if there is one. Waits for ever while there is no
+    /// command.
+    pub(super) async fn next(&mut self) -> Option<Frame> {
+        if self.in_flight.is_none() {
+            let mark = self.next_mark().await;
+            self.in_flight = Some(self.propose(mark));
+        }
+        // The future is kept until it is done, because the caller may drop this call at any await.
+        let answer = self.in_flight.as_mut()?.await;
+        self.in_flight = None;
+        answer
+    }
+
+    /// The next mark, when it is due. Waits for ever while there is none.
+    async fn next_mark(&mut self) -> Pending {
+        loop {
+            // The usual case: most sessions are idle, and this runs again after each frame.
+            if self.waiting.is_empty() && self.receipts.is_none() {
+                return std::future::pending().await;
+            }
+            if let Some((revision, _)) = self.receipts.take_if(|(_, linger)| linger.is_over()) {
+                return Pending::Receipts(revision);
+            }
+            if !self.may_linger()
+                && let Some(mark) = self.waiting.pop_front()
+            {
+                metrics::WAITING_MARKS.handle().decrement(1.0);
+                if matches!(mark, Pending::Ack { .. }) {
+                    self.linger.restart();
+                }
+                return mark;
+            }
+            let ack = (!self.waiting.is_empty()).then(|| self.linger.until());
+            let receipts = self.receipts.as_ref().map(|(_, linger)| linger.until());
+            if let Some(until) = ack.into_iter().chain(receipts).min() {
+                self.wait(until).await;
+            }
+        }
+    }
+
+    /// Whether only one acknowledgement waits, soon after the last one, and the client does not wait for its answer.
+    fn may_linger(&self) -> bool {
+        let is_ack = matches!(
+            self.waiting.front(),
+            Some(Pending::Ack {
+                client_waits: false,
+                ..
+            })
+        );
+        is_ack && self.waiting.len() == 1 && !self.linger.is_over()
+    }
+
+    /// One timer serves the whole session. A new one would have to be registered after every other event of the session.
+    async fn wait(&mut self, until: Instant) {
+        let timer = self
+            .timer
+            .get_or_insert_with(|| Box::pin(sleep_until(until)));
+        if timer.deadline() != until {
+            timer.as_mut().reset(until);
+        }
+        timer.await;
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.waiting.is_empty() && self.receipts.is_none() && self.in_flight.is_none()
+    }
+
+    fn queue(&mut self, mark: Pending) {
+        metrics::WAITING_MARKS.handle().increment(1.0);
+        self.waiting.push_back(mark);
+    }
+
+    fn propose(&self, mark: Pending) -> BoxFuture<'static, Option<Frame>> {
+        let context = Arc::clone(&self.context);
+        Box::pin(async move {
+            match mark {
+                Pending::Ack {
+                    cursor,
+                    client_waits,
+                } => Some(Frame::Ack(ack(&context, cursor, client_waits).await)),
+                Pending::Read(mark) => Some(Frame::Read(read(&context, mark).await)),
+                Pending::Receipts(revision) => {
+                    let command = command::Command::ReceiptAck(storage::ReceiptAck {
+                        user: context.identity.user.to_string(),
+                        device: context.identity.device,
+                        revision,
+                    });
+                    // The client gets no answer: receipts that are not acknowledged are sent again.
+                    drop(context.propose(encode_lingering(command)).await);
+                    None
+                }
+            }
+        })
+    }
+}
+
+/// Acknowledgements are proposed even after the client has disconnected: the senders wait for their receipts, and the client may
+/// stay away for long.
+impl Drop for Acks {
+    fn drop(&mut self) {
+        let waiting = std::mem::take(&mut self.waiting);
+        metrics::WAITING_MARKS
+            .handle()
+            .decrement(waiting.len() as f64);
+        let mut last: Vec<_> = self.in_flight.take().into_iter().collect();
+        let acks = waiting.into_iter();
+        let acks = acks.filter(|mark| matches!(mark, Pending::Ack { .. }));
+        last.extend(acks.map(|ack| self.propose(ack)));
+        // When the process ends there is no runtime.
+        if !last.is_empty()
+            && let Ok(runtime) = Handle::try_current()
+        {
+            let said = async move {
+                for saying in last {
+                    saying.await;
+                }
+            };
+            self.context.tasks.spawn_on(said, &runtime);
+        }
+    }
+}
+
+async fn ack(context: &SessionContext, cursor: Cursor, client_waits: bool) -> AckAnswer {
+    loop {
+        let ack = storage::Ack {
+            user: context.identity.user.to_string(),
+            device: context.identity.device,
+            cursor: Some(cursor),
+        };
+        let command = command::Command::Ack(ack);
+        let command = if client_waits {
+            encode(command)
+        } else {
+            encode_lingering(command)
+        };
+        match context.propose(command).await {
+            Ok(Outcome {
+                outcome: Some(outcome::Outcome::Ack(ack)),
+                ..
+            }) if ack.more => {}
+            Ok(Outcome {
+                outcome: Some(outcome::Outcome::Ack(ack)),
+                ..
+            }) => {
+                return AckAnswer {
+                    cursor: ack.cursor,
+                    error: None,
+                };
+            }
+            other => {
+                return AckAnswer {
+                    cursor: Some(cursor),
+                    error: Some(error_of(other)),
+                };
+            }
+        }
+    }
+}
+
+async fn read(context: &SessionContext, mark: ReadMark) -> ReadAnswer {
+    let command = command::Command::Read(storage::Read {
+        user: context.identity.user.to_string(),
+        device: context.identity.device,
+        from: mark.from.clone(),
+        up_to: mark.up_to,
+        place: mark.place,
+        copies: context.has_other_devices.load(Ordering::Relaxed),
+    });
+    let error = match context.propose(encode_lingering(command)).await {
+        Ok(Outcome {
+            outcome: Some(outcome::Outcome::Done(_)),
+            ..
+        }) => None,
+        other => Some(error_of(other)),
+    };
+    ReadAnswer {
+        from: mark.from,
+        up_to: mark.up_to,
+        error,
+    }
+}
+
+fn error_of(outcome: Result<Outcome, router::Error>) -> Error {
+    match outcome.map(|outcome| outcome.outcome) {
+        Ok(Some(outcome::Outcome::Refused(error))) => error,
+        Ok(_) => client_errors::retryable(Code::Internal, "unexpected answer from the leader", 0),
+        Err(error) => client_errors::from_router(&error),
+    }
+}
+
+#[cfg(test)]
+#[path = "acks_tests.rs"]
+mod tests;

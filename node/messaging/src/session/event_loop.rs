@@ -1,0 +1,249 @@
+//! The loop of one session: it hands each frame of the client to the part that it is for, and passes on what the parts answer.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures::{Stream, StreamExt as _};
+use roost_base::admission;
+use roost_base::admission::MessageCost;
+use roost_cluster::router::client_errors;
+use roost_proto::v1::client_frame::Frame as In;
+use roost_proto::v1::server_frame::Frame as Out;
+use roost_proto::v1::{ClientFrame, Code, Goodbye, Pong, ReadAnswer};
+use tokio::time::Instant;
+
+use super::acks::Acks;
+use super::ephemeral::Signals;
+use super::outgoing::Outgoing;
+use super::receive::{Event, Purpose, Receive};
+use super::sends::{self, Sends};
+use super::{Broken, SessionContext};
+use crate::limiter::DeviceRate;
+
+/// A session ends when its client reads so little for this long that nothing can be pushed to it.
+const UNREAD_MAX: Duration = Duration::from_secs(10);
+
+/// Maximum length of an id or name that an answer repeats. Valid ids and names are far shorter: see [`roost_base::types`].
+const ECHOED_BYTES_MAX: usize = 128;
+
+/// Why a session ended, as a metric label.
+pub(super) type Reason = &'static str;
+
+/// A session whose device has logged in.
+pub(super) struct Session<'a> {
+    context: Arc<SessionContext>,
+    /// Set by the first frame that is charged: most sessions send none.
+    rate: Option<DeviceRate>,
+    sends: Sends,
+    acks: Acks,
+    signals: Signals,
+    receive: Receive,
+    outgoing: &'a Outgoing,
+    /// Since when at least half of the queue of outgoing frames has been full.
+    crowded_since: Option<Instant>,
+}
+
+impl<'a> Session<'a> {
+    pub(super) fn new(
+        context: Arc<SessionContext>,
+        purpose: Purpose,
+        outgoing: &'a Outgoing,
+    ) -> Self {
+        Self {
+            sends: Sends::new(Arc::clone(&context)),
+            acks: Acks::new(Arc::clone(&context)),
+            signals: Signals::new(Arc::clone(&context)),
+            receive: Receive::new(Arc::clone(&context), purpose),
+            context,
+            rate: None,
+            outgoing,
+            crowded_since: None,
+        }
+    }
+
+    /// Serves the client until the session ends.
+    pub(super) async fn run<S>(&mut self, incoming: &mut S) -> Reason
+    where
+        S: Stream<Item = Result<ClientFrame, Broken>> + Unpin,
+    {
+        loop {
+            let answer = tokio::select! {
+                frame = incoming.next() => match frame {
+                    Some(Ok(frame)) => match self.on_frame(frame) {
+                        Ok(answer) => answer,
+                        Err(goodbye) => return self.end(goodbye),
+                    },
+                    Some(Err(Broken::Connection)) => return "broken",
+                    Some(Err(Broken::Frame(error))) => return self.end(error),
+                    // `finish` is called behind the loop. Awaiting it here would make the future of every session larger.
+                    None => break,
+                },
+                answers = self.sends.next() => {
+                    for answer in answers {
+                        self.outgoing.send(Out::Answer(answer));
+                    }
+                    None
+                }
+                answer = self.acks.next() => answer,
+                received = pushed(&mut self.receive, self.outgoing) => match received {
+                    Event::Frame(frame) => Some(frame),
+                    Event::Signal(signal) => self.signals.take(signal).map(Out::Signal),
+                    Event::Over(error) => return self.end(error),
+                },
+            };
+            if let Some(answer) = answer {
+                self.outgoing.send(answer);
+            }
+            if self.outgoing.is_over() || self.is_unread_for_long() {
+                return self.end(client_errors::retryable(
+                    Code::SlowConsumer,
+                    "the client does not read the frames that it is sent",
+                    0,
+                ));
+            }
+        }
+        self.finish().await
+    }
+
+    /// Whether nothing could be pushed for [`UNREAD_MAX`], because the client reads too little. Such a client would not learn
+    /// that its device was removed, and would continue to send.
+    fn is_unread_for_long(&mut self) -> bool {
+        if self.outgoing.has_room() {
+            self.crowded_since = None;
+            return false;
+        }
+        let since = self.crowded_since.get_or_insert_with(Instant::now);
+        since.elapsed() > UNREAD_MAX
+    }
+
+    /// The client has closed its sending side. What it has sent is still answered, as long as it reads.
+    async fn finish(&mut self) -> Reason {
+        while !(self.outgoing.is_over() || self.is_idle()) {
+            let answers: Vec<Out> = tokio::select! {
+                answers = self.sends.next() => answers.into_iter().map(Out::Answer).collect(),
+                answer = self.acks.next() => answer.into_iter().collect(),
+            };
+            for answer in answers {
+                self.outgoing.send(answer);
+            }
+        }
+        "closed"
+    }
+
+    fn is_idle(&self) -> bool {
+        self.sends.is_idle() && self.acks.is_idle()
+    }
+
+    fn on_frame(&mut self, frame: ClientFrame) -> Result<Option<Out>, roost_proto::v1::Error> {
+        if echoed_bytes(&frame) > ECHOED_BYTES_MAX {
+            let why = "an id or a name is longer than 128 bytes";
+            return Err(client_errors::last(Code::Invalid, why));
+        }
+        self.receive.client_is_here();
+        let cost = frame.frame.as_ref().and_then(admission::frame);
+        if let Some(Err(error)) = cost.map(|cost| self.charge(cost)) {
+            return Ok(frame.frame.and_then(|frame| rejection(frame, error)));
+        }
+        Ok(match frame.frame {
+            Some(In::Send(send)) => self.sends.push(send).map(Out::Answer),
+            Some(In::Ack(ack)) => self.receive.on_ack(ack.cursor).map_or_else(
+                |refused| Some(Out::Ack(refused)),
+                |(cursor, is_amid_much)| {
+                    self.acks.ack(cursor, is_amid_much);
+                    None
+                },
+            ),
+            Some(In::Read(mark)) => self.acks.read(mark).map(Out::Read),
+            Some(In::ReceiptAck(ack)) => {
+                if self.receive.is_attached() {
+                    self.acks.receipts(ack.revision);
+                }
+                None
+            }
+            Some(In::Signal(signal)) => {
+                if self.receive.is_attached() {
+                    self.signals.send(signal);
+                }
+                None
+            }
+            Some(In::Ping(ping)) => Some(Out::Pong(Pong { nonce: ping.nonce })),
+            Some(In::Hello(_)) => {
+                return Err(client_errors::last(
+                    Code::Invalid,
+                    "Hello may be sent only once",
+                ));
+            }
+            // A frame of a later version. It is refused, because ignoring it could lose a message.
+            None => {
+                return Err(client_errors::last(
+                    Code::Invalid,
+                    "the frame is empty, or of a type that this server does not know",
+                ));
+            }
+        })
+    }
+
+    /// Charges a frame to the message rate of its user.
+    fn charge(&mut self, cost: MessageCost) -> Result<(), roost_proto::v1::Error> {
+        let (rates, by) = (&self.context.limiter.rates, &self.context.identity);
+        if self.rate.is_none() {
+            self.rate = rates.of(&by.user, by.device);
+        }
+        let has_other_devices = self.context.has_other_devices.load(Ordering::Relaxed);
+        let rate = self.rate.as_ref();
+        rate.map_or(Ok(()), |rate| rates.take(rate, cost, has_other_devices))
+    }
+
+    fn end(&self, error: roost_proto::v1::Error) -> Reason {
+        let reason = reason_of(error.code());
+        self.outgoing.send_last(Out::Goodbye(Goodbye {
+            error: Some(error),
+            ..Goodbye::default()
+        }));
+        reason
+    }
+}
+
+/// Returns the response to a frame that exceeds the rate, if the frame has one.
+fn rejection(frame: In, error: roost_proto::v1::Error) -> Option<Out> {
+    match frame {
+        In::Send(send) => Some(Out::Answer(sends::refuse(send.id, send.to, error))),
+        In::Read(mark) => Some(Out::Read(ReadAnswer {
+            from: mark.from,
+            up_to: mark.up_to,
+            error: Some(error),
+        })),
+        In::Signal(_) | In::Hello(_) | In::Ack(_) | In::ReceiptAck(_) | In::Ping(_) => None,
+    }
+}
+
+/// Bytes of a frame that its answer repeats. The queue of answers is bounded by number, not by bytes, so each answer must be
+/// small.
+fn echoed_bytes(frame: &ClientFrame) -> usize {
+    match &frame.frame {
+        Some(In::Send(send)) => send.id.len().max(send.to.len()),
+        Some(In::Read(mark)) => mark.from.len(),
+        _ => 0,
+    }
+}
+
+/// The next push, once the client has read enough to make room for it. A session that only sends gets no pushes but its end,
+/// which needs no room.
+async fn pushed(receive: &mut Receive, outgoing: &Outgoing) -> Event {
+    if receive.is_pushed_to() {
+        outgoing.room().await;
+    }
+    receive.next().await
+}
+
+pub(super) fn reason_of(code: Code) -> Reason {
+    match code {
+        Code::Unauthenticated => "unauthenticated",
+        Code::Displaced => "displaced",
+        Code::SlowConsumer => "slow_consumer",
+        Code::Unavailable => "unavailable",
+        Code::BadCursor => "bad_cursor",
+        _ => "refused",
+    }
+}

@@ -1,0 +1,288 @@
+//! How a session begins: the client sends hello, and the server authenticates the device and answers with a welcome.
+
+use std::time::Duration;
+
+use futures::{Stream, StreamExt as _};
+use roost_cluster::listener::Connection;
+use roost_cluster::router::{Router, client_errors};
+use roost_proto::peer::Authenticated;
+use roost_proto::storage::{self, command, outcome};
+use roost_proto::v1::client_frame::Frame;
+use roost_proto::v1::{Attach, ClientFrame, Code, Cursor, Epoch, Error, Hello, Welcome};
+use roost_state::shard;
+
+use super::receive::Purpose;
+use super::{Broken, LOCAL_WINDOW_MAX, SessionSettings, WINDOW_BYTES_MAX, WINDOW_ENTRIES_MAX};
+use crate::accounts::{Accounts, Credential, Identity};
+
+/// A session that has sent no hello within this time ends. On every port, a connection that has made no valid request within this
+/// time is closed. It is enough for a phone with a bad connection, and strangers do not hold files for long.
+pub const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum number of `Attach.received_seqs` that are read.
+const RECEIVED_SEQS_MAX: usize = 32;
+
+/// An authenticated session, before it runs.
+pub(super) struct Login {
+    pub(super) identity: Identity,
+    pub(super) welcome: Welcome,
+    pub(super) purpose: Purpose,
+    pub(super) has_other_devices: bool,
+    /// The user's lookup budget may be spent.
+    pub(super) is_restricted: bool,
+}
+
+/// Waits for hello and checks it. Returns `None` if the client disconnected before.
+pub(super) async fn open<S>(
+    accounts: &Accounts,
+    settings: &SessionSettings,
+    incoming: &mut S,
+    connection: Connection,
+) -> Result<Option<Login>, Error>
+where
+    S: Stream<Item = Result<ClientFrame, Broken>> + Unpin,
+{
+    let first = tokio::time::timeout(HELLO_TIMEOUT, incoming.next())
+        .await
+        .map_err(|_| client_errors::last(Code::Invalid, "no Hello was received in time"))?;
+    let hello = match first {
+        None | Some(Err(Broken::Connection)) => return Ok(None),
+        Some(Err(Broken::Frame(error))) => return Err(error),
+        Some(Ok(ClientFrame {
+            frame: Some(Frame::Hello(hello)),
+        })) => hello,
+        Some(Ok(_)) => return Err(client_errors::last(Code::Invalid, "Hello must come first")),
+    };
+    connection.has_asked();
+    welcome(accounts, settings, &connection, hello)
+        .await
+        .map(Some)
+}
+
+async fn welcome(
+    accounts: &Accounts,
+    settings: &SessionSettings,
+    connection: &Connection,
+    hello: Hello,
+) -> Result<Login, Error> {
+    let credential = Credential {
+        user: hello.user,
+        device: hello.device,
+        key: hello.key,
+    };
+    let (identity, known) = accounts.log_in(connection, credential).await?;
+    let epoch = known.epoch.unwrap_or_default();
+    let committed = known.cursor.unwrap_or_default();
+    let attach = hello.attach.as_ref();
+    let shared = attach.and_then(|attach| last_shared(attach, &known));
+    let cursor = match attach.and_then(|attach| attach.cursor) {
+        Some(claimed) => {
+            let claimed = shared
+                .filter(|_| is_foreign(&known, claimed.seq))
+                .unwrap_or(claimed);
+            let within = settings.request_timeout;
+            claim(&accounts.router, &identity, committed, claimed, within).await?
+        }
+        None => committed,
+    };
+    // A session that attaches later would miss it if the budget were spent meanwhile.
+    let is_restricted = known.is_restricted || attach.is_some_and(|attach| attach.on_first_frame);
+    let purpose = Purpose {
+        attach: hello
+            .attach
+            .map(|attach| start(&attach, cursor, epoch, connection)),
+        watch: hello.watch,
+    };
+    let welcome = Welcome {
+        node: settings.node.clone(),
+        server_time_ms: known.server_time_ms,
+        cursor: Some(cursor),
+        in_flight_max: settings.in_flight_max,
+        body_bytes_max: u32::try_from(settings.queue.body_bytes_max).unwrap_or(u32::MAX),
+        dedup_window_ms: settings.queue.dedup_window_ms,
+        ttl_default_ms: settings.queue.ttl_max_ms,
+        ttl_max_ms: settings.queue.ttl_max_ms,
+        epoch: Some(epoch),
+        conversation_in_flight_max: settings.conversation_in_flight_max,
+        restorations: accounts.router.placement().restorations.clone(),
+        rewind_to: shared.map(|shared| {
+            if shared.seq > cursor.seq {
+                shared
+            } else {
+                cursor
+            }
+        }),
+    };
+    Ok(Login {
+        identity,
+        welcome,
+        purpose,
+        has_other_devices: known.has_other_devices,
+        is_restricted,
+    })
+}
+
+/// If a restore has discarded the client's newest entries, returns the last entry that the client
+/// is known to share with this cluster.
+fn last_shared(attach: &Attach, known: &Authenticated) -> Option<Cursor> {
+    let incarnation = known.cursor?.incarnation;
+    if attach
+        .cursor
+        .is_some_and(|cursor| cursor.incarnation != incarnation)
+    {
+        return None;
+    }
+    let received = attach.received_seqs.iter().take(RECEIVED_SEQS_MAX).copied();
+    let seqs = received.chain(attach.cursor.map(|cursor| cursor.seq));
+    let newest = seqs.clone().next()?;
+    let shared = seqs.filter(|&seq| seq <= known.newest_seq && !is_foreign(known, seq));
+    is_foreign(known, newest).then(|| Cursor {
+        incarnation,
+        seq: shared.max().unwrap_or(0),
+    })
+}
+
+fn is_foreign(known: &Authenticated, seq: u64) -> bool {
+    shard::is_foreign(&known.lost, known.newest_seq, seq)
+}
+
+/// Commits the cursor of a hello before anything is pushed. It is an acknowledgement whose answer the client may never have
+/// received.
+async fn claim(
+    router: &Router,
+    identity: &Identity,
+    committed: Cursor,
+    claimed: Cursor,
+    within: Duration,
+) -> Result<Cursor, Error> {
+    if claimed.incarnation == committed.incarnation && claimed.seq <= committed.seq {
+        return Ok(committed);
+    }
+    loop {
+        let ack = storage::Ack {
+            user: identity.user.to_string(),
+            device: identity.device,
+            cursor: Some(claimed),
+        };
+        let outcome = router
+            .propose(identity.shard, command::Command::Ack(ack), within)
+            .await
+            .map_err(|error| client_errors::from_router(&error))?;
+        match outcome.outcome {
+            Some(outcome::Outcome::Ack(ack)) if ack.more => {}
+            // Do not use the cursor of the answer: it may have moved past expired messages, and the client must be told of them.
+            Some(outcome::Outcome::Ack(_)) => return Ok(claimed),
+            Some(outcome::Outcome::Refused(error)) => return Err(error),
+            _ => {
+                return Err(client_errors::last(
+                    Code::Internal,
+                    "unexpected answer from the leader",
+                ));
+            }
+        }
+    }
+}
+
+fn start(
+    attach: &Attach,
+    cursor: Cursor,
+    epoch: Epoch,
+    connection: &Connection,
+) -> super::receive::Start {
+    let (entries_max, bytes_max) = match connection.address {
+        Some(_) => (WINDOW_ENTRIES_MAX, WINDOW_BYTES_MAX),
+        None => LOCAL_WINDOW_MAX,
+    };
+    super::receive::Start {
+        cursor,
+        window_entries: match attach.window_entries {
+            0 => WINDOW_ENTRIES_MAX,
+            wanted => wanted.min(entries_max),
+        },
+        window_bytes: match attach.window_bytes {
+            0 => WINDOW_BYTES_MAX,
+            wanted => wanted.min(bytes_max),
+        },
+        epoch,
+        // Only another restore of the cluster can have issued a higher term than the current one.
+        client: match attach.client {
+            Some(client) if client.term > epoch.term => Epoch::default(),
+            client => client.unwrap_or(epoch),
+        },
+        on_first_frame: attach.on_first_frame,
+        is_page: connection.is_page,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use roost_base::types::UserId;
+    use roost_cluster::testing::{SHARD, Script, answered, command_of, router};
+    use roost_proto::storage::{AckOutcome, Done};
+
+    use super::*;
+
+    #[test]
+    fn a_client_of_another_restore_rewinds_to_the_last_shared_entry() {
+        let (own, lower, higher) = (1 << 40, 1 << 38, 1 << 41);
+        let at = |seq| {
+            Some(Cursor {
+                incarnation: 1,
+                seq,
+            })
+        };
+        let known = Authenticated {
+            cursor: at(3),
+            lost: vec![roost_proto::v1::Range {
+                first: 11,
+                last: own,
+            }],
+            newest_seq: own + 5,
+            ..Authenticated::default()
+        };
+        let shared = |cursor, received: &[u64]| {
+            let attach = Attach {
+                cursor,
+                received_seqs: received.to_vec(),
+                ..Attach::default()
+            };
+            last_shared(&attach, &known)
+        };
+        for foreign in [lower, higher] {
+            assert_eq!(shared(at(foreign), &[]), at(0));
+            assert_eq!(shared(at(foreign), &[foreign, 7]), at(7));
+            assert_eq!(shared(at(5), &[foreign, 15]), at(15));
+        }
+        for seq in [10, 15, own, own + 5] {
+            assert_eq!(shared(at(seq), &[seq, higher]), None);
+        }
+    }
+
+    /// Regression: the message directly behind a client's cursor had expired. The session began behind that message, and the
+    /// client was never told of it. Found by the simulation.
+    #[tokio::test]
+    async fn a_session_begins_at_the_cursor_that_its_client_came_with() {
+        let at = |seq| Cursor {
+            incarnation: 1,
+            seq,
+        };
+        let script = Arc::new(Script::new(move |_, request| match command_of(request)? {
+            command::Command::Ack(_) => answered(outcome::Outcome::Ack(AckOutcome {
+                cursor: Some(at(3)),
+                more: false,
+            })),
+            _ => answered(outcome::Outcome::Done(Done { more: false })),
+        }));
+        let identity = Identity {
+            user: UserId::parse("bob").expect("a name"),
+            device: 2,
+            shard: SHARD,
+            has_password: false,
+        };
+        let within = Duration::from_secs(1);
+        let begins = claim(&router(&script), &identity, at(1), at(2), within).await;
+        assert_eq!(begins, Ok(at(2)));
+    }
+}

@@ -1,0 +1,192 @@
+//! The bounded queue of frames to a client. A push waits for room. An answer that finds no room ends the session: a client that
+//! does not read loses its session, never a message.
+
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
+
+use futures::channel::mpsc;
+use futures::{FutureExt as _, Stream, StreamExt as _};
+use roost_base::metrics;
+use roost_cluster::listener::Pinned;
+use roost_proto::v1::ServerFrame;
+use roost_proto::v1::server_frame::Frame;
+use tokio::sync::Notify;
+
+use super::slots::Slot;
+
+/// Creates the queue and returns its two ends, for the session and for the edge. It holds at most `max` frames.
+pub(super) fn channel(max: usize) -> (Outgoing, Frames) {
+    // Bounded by `max`, which `Outgoing`, the only sender, checks. A bounded channel would hold memory for frames that
+    // are never sent, and most sessions are idle.
+    let (sender, receiver) = mpsc::unbounded();
+    let shared = Arc::new(Shared::default());
+    let outgoing = Outgoing {
+        frames: sender,
+        max,
+        shared: Arc::clone(&shared),
+        over: AtomicBool::new(false),
+    };
+    let frames = Frames {
+        frames: receiver,
+        shared,
+        has_yielded: false,
+    };
+    (outgoing, frames)
+}
+
+/// The state of both ends.
+#[derive(Debug, Default)]
+struct Shared {
+    /// Notified when the edge has taken a frame.
+    taken: Notify,
+    /// Released with the last end, because frames that a client never reads outlive its session.
+    held: OnceLock<(Slot, Pinned)>,
+}
+
+/// The session's end of the queue.
+pub(super) struct Outgoing {
+    /// This is the only sender, so no other task can fill the room that it sees.
+    frames: mpsc::UnboundedSender<ServerFrame>,
+    max: usize,
+    shared: Arc<Shared>,
+    over: AtomicBool,
+}
+
+/// The edge's end of the queue, read at the client's own pace.
+#[derive(Debug)]
+pub struct Frames {
+    frames: mpsc::UnboundedReceiver<ServerFrame>,
+    shared: Arc<Shared>,
+    /// Whether this task has yielded to other tasks since the queue was last empty.
+    has_yielded: bool,
+}
+
+impl Outgoing {
+    /// Holds the session's slot and connection for as long as the queue exists.
+    pub(super) fn hold(&self, slot: Slot, connection: Pinned) {
+        self.shared.held.get_or_init(|| (slot, connection));
+    }
+
+    /// Queues a frame. If there is no room, or the client has gone, the session is over.
+    pub(super) fn send(&self, frame: Frame) {
+        if !self.queue(frame) {
+            self.over.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Queues a goodbye if there is room. A client that does not read does not get one.
+    pub(super) fn send_last(&self, frame: Frame) {
+        self.queue(frame);
+    }
+
+    /// Whether a frame could not be queued.
+    pub(super) fn is_over(&self) -> bool {
+        self.over.load(Ordering::Relaxed)
+    }
+
+    /// Whether a push may be queued. Pushes use half of the queue, the other half is for answers. Also true after the client has
+    /// gone.
+    pub(super) fn has_room(&self) -> bool {
+        self.frames.len() < self.max.div_ceil(2) || self.frames.is_closed()
+    }
+
+    /// Waits until a push may be queued.
+    pub(super) async fn room(&self) {
+        while !self.has_room() {
+            // If a frame is taken between the check and this wait, `Notify` stores the notification.
+            self.shared.taken.notified().await;
+        }
+    }
+
+    fn queue(&self, frame: Frame) -> bool {
+        let frame = ServerFrame { frame: Some(frame) };
+        let queued = self.frames.len() < self.max && self.frames.unbounded_send(frame).is_ok();
+        if queued {
+            metrics::OUTGOING_FRAMES.handle().increment(1.0);
+        }
+        queued
+    }
+}
+
+impl Stream for Frames {
+    type Item = ServerFrame;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<ServerFrame>> {
+        // Yield once before the first frame: under load, the next tasks may have more answers for the same client, which then
+        // leave together.
+        if self.frames.size_hint().0 > 0 && !std::mem::replace(&mut self.has_yielded, true) {
+            // `yield_now` puts this task behind all others that are ready. A plain wake-up would put it in front of them.
+            let _ = pin!(tokio::task::yield_now()).poll(cx);
+            return Poll::Pending;
+        }
+        let frame = self.frames.poll_next_unpin(cx);
+        self.has_yielded &= frame.is_ready();
+        if let Poll::Ready(Some(_)) = &frame {
+            metrics::OUTGOING_FRAMES.handle().decrement(1.0);
+            self.shared.taken.notify_one();
+        }
+        frame
+    }
+}
+
+impl Drop for Frames {
+    fn drop(&mut self) {
+        self.frames.close();
+        while let Some(Some(_)) = self.frames.next().now_or_never() {
+            metrics::OUTGOING_FRAMES.handle().decrement(1.0);
+        }
+        self.shared.taken.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use roost_proto::v1::Pong;
+
+    use super::*;
+
+    fn pong(nonce: u64) -> Frame {
+        Frame::Pong(Pong { nonce })
+    }
+
+    #[tokio::test]
+    async fn pushes_wait_for_room_and_answers_have_the_other_half() {
+        let (outgoing, mut frames) = channel(4);
+        outgoing.send(pong(1));
+        assert_eq!(outgoing.room().now_or_never(), Some(()));
+        outgoing.send(pong(2));
+        let mut room = Box::pin(outgoing.room());
+        assert_eq!(room.as_mut().now_or_never(), None);
+        outgoing.send(pong(3));
+        outgoing.send(pong(4));
+        assert!(!outgoing.is_over());
+        for _ in 0..2 {
+            frames.next().await;
+            assert_eq!(room.as_mut().now_or_never(), None);
+        }
+        frames.next().await;
+        room.await;
+    }
+
+    #[tokio::test]
+    async fn an_answer_without_room_ends_the_session() {
+        let (outgoing, _frames) = channel(1);
+        outgoing.send(pong(1));
+        outgoing.send(pong(2));
+        assert!(outgoing.is_over());
+    }
+
+    #[tokio::test]
+    async fn waiting_for_room_ends_when_the_client_has_gone() {
+        let (outgoing, frames) = channel(2);
+        outgoing.send(pong(1));
+        outgoing.send(pong(2));
+        let room = outgoing.room();
+        tokio::pin!(room);
+        assert_eq!(room.as_mut().now_or_never(), None);
+        drop(frames);
+        room.await;
+    }
+}

@@ -1,0 +1,443 @@
+#![allow(clippy::unwrap_used)]
+
+use std::sync::atomic::AtomicUsize;
+
+use roost_base::config::Config;
+use roost_cluster::router::Router;
+use roost_cluster::testing::{Script, answered, command_of, failed, router, router_of};
+use roost_proto::peer::{
+    LookupState, Response, ShardRequest, ShardResponse, request, response, shard_request,
+    shard_response,
+};
+use roost_proto::storage::{Done, SendOutcome, command};
+use roost_proto::v1::Cursor;
+use roost_state::shard::too_many_lookups;
+
+use super::*;
+use crate::session::SessionSettings;
+use crate::session::tests::context;
+
+/// A cluster that accepts every message.
+fn accepting() -> Arc<Script> {
+    accepting_unless(|_| false)
+}
+
+/// A cluster that accepts every message, except those to `silent` recipients: for them no node answers.
+fn accepting_unless(
+    silent: impl Fn(&str) -> bool + std::marker::Send + Sync + 'static,
+) -> Arc<Script> {
+    Arc::new(Script::new(move |_, request| {
+        let Some(command::Command::Send(send)) = command_of(request) else {
+            return None;
+        };
+        if silent(&send.to) {
+            return None;
+        }
+        let answers = send.items.iter().map(|item| SendAnswer {
+            id: item.id.clone(),
+            to: send.to.clone(),
+            status: Status::Accepted.into(),
+            place: Some(Cursor::default()),
+            error: None,
+            last_removal_seq: 0,
+        });
+        answered(outcome::Outcome::Send(SendOutcome {
+            answers: answers.collect(),
+            ..SendOutcome::default()
+        }))
+    }))
+}
+
+fn sends(script: &Arc<Script>) -> Sends {
+    sends_through(router(script))
+}
+
+fn sends_through(router: Arc<Router>) -> Sends {
+    let mut config = Config::default();
+    config.queue.body_bytes_max = 10;
+    config.queue.ttl_max_ms = 60_000;
+    // The leader of the sender's shard would be told what was sent, and would answer.
+    config.session.messages_per_second = 0;
+    config.session.bytes_per_second = 0;
+    let mut sends = Sends::new(context(router, "user.alice", 3, config));
+    let settings = settings(&mut sends);
+    settings.in_flight_max = 5;
+    settings.request_timeout = Duration::from_secs(1);
+    sends
+}
+
+/// The settings of a session that has not sent anything yet.
+fn settings(sends: &mut Sends) -> &mut SessionSettings {
+    let context = Arc::get_mut(&mut sends.context).unwrap();
+    Arc::get_mut(&mut context.settings).unwrap()
+}
+
+fn send(to: &str, position: u64) -> Send {
+    Send {
+        id: format!("{to}{position}"),
+        to: to.to_owned(),
+        chain: 1,
+        position,
+        kind: Kind::Text.into(),
+        body: bytes::Bytes::from_static(b"hello"),
+        ..Send::default()
+    }
+}
+
+/// The ids of each batch so far, with its recipient.
+fn batches(script: &Script) -> Vec<(String, Vec<String>)> {
+    let commands = script.proposed().into_iter();
+    let batches = commands.map(|command| match command {
+        command::Command::Send(send) => {
+            assert_eq!((send.from.as_str(), send.device), ("user.alice", 3));
+            (send.to, send.items.into_iter().map(|i| i.id).collect())
+        }
+        other => panic!("not a send: {other:?}"),
+    });
+    batches.collect()
+}
+
+fn code(answer: Option<SendAnswer>) -> Code {
+    let answer = answer.expect("answered at once");
+    assert_eq!(answer.status(), Status::Refused);
+    answer.error.unwrap().code()
+}
+
+async fn all(sends: &mut Sends) -> Vec<String> {
+    let mut ids = Vec::new();
+    while !sends.is_idle() {
+        ids.extend(sends.next().await.into_iter().map(|answer| answer.id));
+    }
+    ids
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_conversation_has_one_batch_on_its_way_and_others_do_not_wait() {
+    let script = accepting();
+    let mut sends = sends(&script);
+    for (to, position) in [("bob", 1), ("bob", 2), ("carol", 1), ("bob", 3)] {
+        assert_eq!(sends.push(send(to, position)), None);
+    }
+    let answered = all(&mut sends).await;
+    let batch = |to: &str, ids: &[&str]| {
+        (
+            to.to_owned(),
+            ids.iter().map(|id| (*id).to_owned()).collect::<Vec<_>>(),
+        )
+    };
+    let mut batches = batches(&script);
+    assert_eq!(batches.pop(), Some(batch("bob", &["bob2", "bob3"])));
+    batches.sort();
+    assert_eq!(
+        batches,
+        [batch("bob", &["bob1"]), batch("carol", &["carol1"])]
+    );
+    let of_bob: Vec<&String> = answered.iter().filter(|id| id.starts_with("bob")).collect();
+    assert_eq!(of_bob, ["bob1", "bob2", "bob3"]);
+    assert!(sends.conversations.is_empty(), "nothing is left behind");
+}
+
+/// The user's other devices get copies. An attachment may tell of other devices while the session sends.
+#[tokio::test(start_paused = true)]
+async fn copies_are_asked_for_while_the_user_has_other_devices() {
+    let script = accepting();
+    let mut sends = sends(&script);
+    for (position, has_other_devices) in [(1, false), (2, true)] {
+        let others = &sends.context.has_other_devices;
+        others.store(has_other_devices, Ordering::Relaxed);
+        assert_eq!(sends.push(send("bob", position)), None);
+        all(&mut sends).await;
+    }
+    let copies = script.proposed().into_iter().map(|command| match command {
+        command::Command::Send(send) => send.copies,
+        other => panic!("not a send: {other:?}"),
+    });
+    assert_eq!(copies.collect::<Vec<_>>(), [false, true]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn more_than_the_bound_is_refused_until_something_is_answered() {
+    let script = accepting();
+    let mut sends = sends(&script);
+    for position in 1..=5 {
+        assert_eq!(sends.push(send("bob", position)), None);
+    }
+    assert_eq!(code(sends.push(send("bob", 6))), Code::Overloaded);
+    assert_eq!(sends.next().await.len(), 1);
+    assert_eq!(sends.push(send("bob", 6)), None);
+    assert_eq!(code(sends.push(send("bob", 7))), Code::Overloaded);
+    assert_eq!(all(&mut sends).await.len(), 5);
+    assert_eq!(sends.in_flight, 0);
+}
+
+/// A recipient whose shard does not answer can use only its share; the other recipients have the rest.
+#[tokio::test(start_paused = true)]
+async fn one_recipient_leaves_room_for_others() {
+    let script = accepting();
+    let mut sends = sends(&script);
+    let settings = settings(&mut sends);
+    settings.conversation_in_flight_max = 3;
+    for position in 1..=3 {
+        assert_eq!(sends.push(send("bob", position)), None);
+    }
+    assert_eq!(code(sends.push(send("bob", 4))), Code::Overloaded);
+    assert_eq!(sends.push(send("carol", 1)), None);
+    assert_eq!(sends.push(send("dave", 1)), None);
+    assert_eq!(code(sends.push(send("erin", 1))), Code::Overloaded);
+    // Answers make room, also within the conversation. A refused message took no position, so it is sent again.
+    while sends
+        .conversations
+        .contains_key(&UserId::parse("bob").unwrap())
+    {
+        sends.next().await;
+    }
+    for position in 4..=6 {
+        assert_eq!(sends.push(send("bob", position)), None);
+    }
+    assert_eq!(code(sends.push(send("bob", 7))), Code::Overloaded);
+    all(&mut sends).await;
+    assert!(sends.conversations.is_empty(), "nothing is left behind");
+}
+
+const SHARDS: u32 = 8;
+const PIPELINE: u32 = 16;
+
+/// Users of one shard.
+fn users_of(shard: u32) -> impl Iterator<Item = String> {
+    let names = (0..).map(|number| format!("user-{number}"));
+    names.filter(move |name| ShardId::of_str(name, SHARDS) == ShardId(shard))
+}
+
+/// A session with full pipelines for four recipients, in a cluster whose first shards do not answer.
+fn sends_past(silent: u32) -> Sends {
+    let script = accepting_unless(move |to| ShardId::of_str(to, SHARDS) < ShardId(silent));
+    let mut sends = sends_through(router_of(SHARDS, &script));
+    let settings = settings(&mut sends);
+    settings.in_flight_max = 4 * PIPELINE;
+    settings.conversation_in_flight_max = PIPELINE;
+    settings.request_timeout = Duration::from_secs(10);
+    sends
+}
+
+/// Sends full pipelines to all recipients, as far as the session accepts them, like a client that does not know of shards.
+fn flood(sends: &mut Sends, recipients: &[String]) {
+    for to in recipients {
+        for position in 1..=PIPELINE {
+            sends.push(send(to, position.into()));
+        }
+    }
+}
+
+/// How long one message waits for its answer, while messages to other recipients may be refused.
+async fn answered_after(sends: &mut Sends, to: &str, position: u64) -> Duration {
+    let sent = Instant::now();
+    assert_eq!(sends.push(send(to, position)), None, "at {position}");
+    while !sends.next().await.iter().any(|answer| answer.to == to) {}
+    sent.elapsed()
+}
+
+/// One shard that does not answer never delays messages to other shards, however many of its users are recipients.
+#[tokio::test(start_paused = true)]
+async fn a_silent_shard_leaves_room_for_others() {
+    let mut sends = sends_past(1);
+    let silent: Vec<String> = users_of(0).take(10).collect();
+    let bob = users_of(1).next().unwrap();
+    let started = Instant::now();
+    for position in 1..=300 {
+        flood(&mut sends, &silent);
+        let took = answered_after(&mut sends, &bob, position).await;
+        assert!(took < Duration::from_millis(10), "{took:?} at {position}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    assert!(
+        started.elapsed() > Duration::from_secs(15),
+        "longer than the router retries a request"
+    );
+}
+
+/// Two shards that stop answering at once may use all the room, until the node notices that they do not answer.
+#[tokio::test(start_paused = true)]
+async fn two_silent_shards_leave_room_for_others_after_a_second() {
+    let mut sends = sends_past(2);
+    let silent: Vec<String> = (0..2).flat_map(|shard| users_of(shard).take(4)).collect();
+    let bob = users_of(2).next().unwrap();
+
+    let started = Instant::now();
+    flood(&mut sends, &silent);
+    assert_eq!(code(sends.push(send(&bob, 1))), Code::Overloaded);
+    let given_up = sends.next().await.into_iter();
+    let codes: Vec<Code> = given_up.map(|answer| code(Some(answer))).collect();
+    let took = started.elapsed();
+    assert!(took < Duration::from_millis(1_200), "{took:?}");
+    assert_eq!(codes, [Code::Unavailable; PIPELINE as usize]);
+
+    for position in 1..=300 {
+        flood(&mut sends, &silent);
+        let took = answered_after(&mut sends, &bob, position).await;
+        assert!(took < Duration::from_millis(10), "{took:?} at {position}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_holds_so_many_messages() {
+    let script = accepting();
+    let mut sends = sends(&script);
+    let settings = settings(&mut sends);
+    settings.in_flight_max = 1_000;
+    for position in 1..=BATCH_ITEMS as u64 + 11 {
+        assert_eq!(sends.push(send("bob", position)), None);
+    }
+    all(&mut sends).await;
+    let sizes: Vec<usize> = batches(&script).iter().map(|(_, ids)| ids.len()).collect();
+    assert_eq!(sizes, [1, BATCH_ITEMS, 10]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_without_id_chain_position_or_recipient_are_refused_at_once() {
+    let script = accepting();
+    let mut sends = sends(&script);
+    let wrong: [fn(&mut Send); 4] = [
+        |send| send.id.clear(),
+        |send| send.chain = 0,
+        |send| send.position = 0,
+        |send| send.to = "Bob".to_owned(),
+    ];
+    for wrong in wrong {
+        let mut send = send("bob", 1);
+        wrong(&mut send);
+        assert_eq!(code(sends.push(send)), Code::Invalid);
+    }
+    assert!(sends.is_idle());
+    assert_eq!(sends.in_flight, 0);
+}
+
+/// A refusal that takes a position goes through apply, without the body.
+#[tokio::test(start_paused = true)]
+async fn messages_out_of_bounds_are_refused_at_their_position() {
+    let script = accepting();
+    let mut sends = sends(&script);
+    let mut long = send("bob", 1);
+    long.body = bytes::Bytes::from(vec![0; 11]);
+    let mut late = send("bob", 2);
+    late.ttl_ms = 60_001;
+    let mut odd = send("bob", 3);
+    odd.kind = Kind::Unspecified.into();
+    for send in [long, late, odd, send("bob", 4)] {
+        assert_eq!(sends.push(send), None);
+    }
+    all(&mut sends).await;
+    let mut items = Vec::new();
+    for command in script.proposed() {
+        if let command::Command::Send(send) = command {
+            items.extend(send.items);
+        }
+    }
+    let refused: Vec<Code> = items.iter().map(SendItem::refuse).collect();
+    assert_eq!(
+        refused,
+        [
+            Code::TooLarge,
+            Code::Invalid,
+            Code::Invalid,
+            Code::Unspecified
+        ]
+    );
+    assert!(items[..3].iter().all(|item| item.body.is_empty()));
+    assert_eq!(items[3].ttl_ms, 60_000, "the longest");
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_a_leader_everything_is_refused_and_may_come_again() {
+    let script = Arc::new(Script::new(|_, _| {
+        failed(roost_cluster::replica::Error::NotLeader { leader: None })
+    }));
+    let mut sends = sends(&script);
+    for position in 1..=3 {
+        assert_eq!(sends.push(send("bob", position)), None);
+    }
+    let answers = sends.next().await;
+    let ids: Vec<&str> = answers.iter().map(|answer| answer.id.as_str()).collect();
+    assert_eq!(
+        ids,
+        ["bob1", "bob2", "bob3"],
+        "messages behind the first batch are refused, too"
+    );
+    for answer in &answers {
+        let error = answer.error.as_ref().unwrap();
+        assert_eq!((error.code(), error.retryable), (Code::Unavailable, true));
+        assert_eq!(answer.to, "bob");
+    }
+    assert!(sends.is_idle() && sends.conversations.is_empty());
+    assert_eq!(sends.in_flight, 0);
+}
+
+/// A cluster in which no recipient has an account, and the second lookup spends the budget.
+fn without_accounts() -> Arc<Script> {
+    let lookups = AtomicUsize::new(0);
+    Arc::new(Script::new(move |_, request| {
+        let is_spent = || lookups.load(Ordering::Relaxed) >= 2;
+        if let Some(request::Request::Shard(ShardRequest {
+            request: Some(shard_request::Request::ReadLookups(read)),
+            ..
+        })) = &request.request
+        {
+            let state = shard_response::Response::Lookups(LookupState {
+                wait_ms: if is_spent() { 60_000 } else { 0 },
+                unknown: read.peers.clone(),
+            });
+            let response = Some(response::Response::Shard(ShardResponse {
+                response: Some(state),
+            }));
+            return Some(Response { response });
+        }
+        answered(match command_of(request)? {
+            command::Command::Send(send) if send.is_restricted => {
+                outcome::Outcome::Refused(too_many_lookups(0))
+            }
+            command::Command::Send(send) => outcome::Outcome::Send(SendOutcome {
+                answers: vec![SendAnswer::default(); send.items.len()],
+                has_no_account: true,
+            }),
+            _ if lookups.fetch_add(1, Ordering::Relaxed) == 0 => {
+                outcome::Outcome::Done(Done { more: false })
+            }
+            _ => outcome::Outcome::Refused(too_many_lookups(60_000)),
+        })
+    }))
+}
+
+#[tokio::test(start_paused = true)]
+async fn recipients_without_an_account_restrict_their_sender() {
+    let script = without_accounts();
+    let mut sends = sends(&script);
+    let mut delays = Vec::new();
+    for to in ["bob", "carol", "dave"] {
+        assert_eq!(sends.push(send(to, 1)), None);
+        let error = sends.next().await.remove(0).error;
+        delays.push(error.map(|error| error.retry_after_ms));
+    }
+    assert_eq!(delays, [None, None, Some(60_000)]);
+
+    // Regression: replies to a user who had deleted the account kept a bot from answering others.
+    let before = script.proposed().len();
+    let mut bot = Sends::new(context(router(&script), "bot", 1, Config::default()));
+    assert_eq!(bot.push(send("bob", 1)), None);
+    all(&mut bot).await;
+    assert_eq!(script.proposed().len(), before + 1, "only the message");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_disconnects_is_still_charged() {
+    let script = without_accounts();
+    let mut sends = sends(&script);
+    assert_eq!(sends.push(send("bob", 1)), None);
+    assert!(futures::poll!(std::pin::pin!(sends.next())).is_pending());
+    drop(sends);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let last = script.proposed().pop();
+    assert!(
+        matches!(last, Some(command::Command::LookUp(_))),
+        "{last:?}"
+    );
+}

@@ -1,0 +1,90 @@
+//! The session slots of a node, and each user's share of them.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use roost_base::limits::Bound;
+use roost_base::metrics;
+use roost_base::types::{UserId, user_hash};
+
+/// Maximum number of sessions of one person. Each can hold megabytes for a client that stalls.
+const PER_PERSON_MAX: u64 = 64;
+
+/// Maximum number of sessions of one service, which has one for each request to the HTTP API.
+const PER_SERVICE_MAX: u64 = 1024;
+
+/// Maximum number of one user's sessions that count in the load of a node. Otherwise one user could
+/// make the node send all others away.
+const LOAD_PER_USER_MAX: u64 = 4;
+
+/// One of the `sessions_max` slots of this node, until it is dropped. Only a client that has logged
+/// in gets one.
+#[derive(Debug)]
+pub(super) struct Slot {
+    open: Arc<Mutex<OpenSessions>>,
+    user: u64,
+    /// Number of sessions that the user had on this node before this one.
+    pub(super) rank: u64,
+}
+
+/// The sessions of this node.
+#[derive(Debug, Default)]
+pub(super) struct OpenSessions {
+    count: u64,
+    /// The number of sessions for balancing between nodes.
+    pub(super) load: u64,
+    /// The sessions of each user, by the hash of the user id.
+    of_users: HashMap<u64, u64>,
+}
+
+impl Slot {
+    /// Returns `None` if all slots are taken, or if the user has their share.
+    pub(super) fn take(
+        open: &Arc<Mutex<OpenSessions>>,
+        sessions_max: usize,
+        user: &UserId,
+    ) -> Option<Self> {
+        let held_max = if UserId::is_service(user.as_str()) {
+            PER_SERVICE_MAX
+        } else {
+            PER_PERSON_MAX
+        };
+        let user = user_hash(user.as_str());
+        let mut sessions = open.lock();
+        let slots = Bound {
+            max: sessions_max as u64,
+            taken: sessions.count,
+        };
+        let held = sessions.of_users.get(&user).copied().unwrap_or_default();
+        if held >= held_max || !slots.has_room(1) || !slots.allows(held, 1) {
+            return None;
+        }
+        sessions.count += 1;
+        sessions.load += u64::from(held < LOAD_PER_USER_MAX);
+        sessions.of_users.insert(user, held + 1);
+        metrics::SESSIONS.handle().increment(1.0);
+        let open = Arc::clone(open);
+        Some(Self {
+            open,
+            user,
+            rank: held,
+        })
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let sessions = &mut *self.open.lock();
+        sessions.count -= 1;
+        if let Entry::Occupied(mut held) = sessions.of_users.entry(self.user) {
+            *held.get_mut() -= 1;
+            sessions.load -= u64::from(*held.get() < LOAD_PER_USER_MAX);
+            if *held.get() == 0 {
+                held.remove();
+            }
+        }
+        metrics::SESSIONS.handle().decrement(1.0);
+    }
+}

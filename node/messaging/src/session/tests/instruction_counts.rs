@@ -1,0 +1,83 @@
+//! A benchmark that counts instructions (docs/PERFORMANCE.md): a session sends to many users, and the leader answers at once.
+
+use roost_cluster::listener::Connection;
+use roost_cluster::testing::{answered, count_instructions, router};
+use roost_proto::peer::{
+    Authenticated, Request, Response, ShardRequest, ShardResponse, request, response,
+    shard_request, shard_response,
+};
+use roost_proto::storage::{SendOutcome, outcome};
+use roost_proto::v1::{Hello, Kind, Send, SendAnswer};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::*;
+
+/// Number of recipients; each gets one message.
+const MESSAGES: usize = 256;
+
+#[test]
+fn sends_are_answered() {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .unwrap();
+    let (client, incoming) = mpsc::channel(MESSAGES);
+    let say = |frame| {
+        let frame = Ok::<_, Broken>(ClientFrame { frame: Some(frame) });
+        assert!(client.try_send(frame).is_ok(), "there is room for all");
+    };
+    let mut frames = runtime.block_on(async {
+        let script = Script::new(|_, request| answer(request)).attaching();
+        let sessions = Sessions::new(router(&Arc::new(script)));
+        let mut frames = sessions.spawn(ReceiverStream::new(incoming), Connection::default());
+        let hello = Hello {
+            user: "alice".to_owned(),
+            key: vec![7; 32].into(),
+            ..Hello::default()
+        };
+        say(In::Hello(hello));
+        let welcome = frames.next().await.unwrap().frame;
+        assert!(matches!(welcome, Some(Out::Welcome(_))), "{welcome:?}");
+        frames
+    });
+    (0..MESSAGES).for_each(|number| say(In::Send(send(number))));
+    let answers =
+        count_instructions(|| runtime.block_on(frames.by_ref().take(MESSAGES).collect::<Vec<_>>()));
+    let accepted =
+        |answer: &Option<Out>| matches!(answer, Some(Out::Answer(a)) if a.error.is_none());
+    assert!(answers.iter().all(|answer| accepted(&answer.frame)));
+}
+
+pub(super) fn send(number: usize) -> Send {
+    Send {
+        id: format!("m{number}"),
+        to: format!("+49151{number:08}"),
+        chain: 1,
+        position: 1,
+        kind: Kind::Text.into(),
+        body: bytes::Bytes::from_static(&[7; 256]),
+        ..Send::default()
+    }
+}
+
+/// Authenticates every device and accepts every message, without looking at them.
+pub(super) fn answer(request: &Request) -> Option<Response> {
+    match &request.request {
+        Some(request::Request::Shard(ShardRequest {
+            request: Some(shard_request::Request::Propose(_)),
+            ..
+        })) => answered(outcome::Outcome::Send(SendOutcome {
+            answers: vec![SendAnswer::default()],
+            ..SendOutcome::default()
+        })),
+        _ => Some(Response {
+            response: Some(response::Response::Shard(ShardResponse {
+                response: Some(shard_response::Response::Authenticated(
+                    Authenticated::default(),
+                )),
+            })),
+        }),
+    }
+}

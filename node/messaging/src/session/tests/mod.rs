@@ -1,0 +1,220 @@
+#![allow(clippy::unwrap_used)]
+
+mod instruction_counts;
+
+use std::collections::BTreeMap;
+
+use futures::StreamExt as _;
+use roost_base::config::Config;
+use roost_base::types::{ReplicaId, UserId};
+use roost_cluster::replica::clock::Reading;
+use roost_cluster::testing::{SHARD, Script, node, replicas, router};
+use roost_proto::peer::{Authenticated, Response, ShardResponse, response, shard_response};
+use roost_proto::storage::{LocalReplica, ReplicaState};
+use roost_proto::v1::client_frame::Frame as In;
+use roost_proto::v1::{self, Hello, Ping, Send};
+
+use super::*;
+
+/// The shared context of a session of this device.
+pub(super) fn context(
+    router: Arc<Router>,
+    user: &str,
+    device: u32,
+    config: Config,
+) -> Arc<SessionContext> {
+    let settings = SessionSettings::new(&config, router.context.request_timeout);
+    let limiter = Limiter::new(Arc::clone(&router), &config.session);
+    Arc::new(SessionContext {
+        router,
+        settings: Arc::new(settings),
+        limiter,
+        identity: Identity {
+            user: UserId::parse(user).unwrap(),
+            device,
+            shard: SHARD,
+            has_password: false,
+        },
+        has_other_devices: AtomicBool::new(false),
+        is_restricted: AtomicBool::new(false),
+        tasks: TaskTracker::new(),
+    })
+}
+
+/// Goal: a client that sends an undecodable frame is told so. If it were only cut off, it would connect and send the same
+/// again. Method: such a frame in place of hello, and one after a hello.
+#[tokio::test]
+async fn a_frame_that_cannot_be_decoded_is_answered_with_a_goodbye() {
+    let error = client_errors::last(Code::TooLarge, "9 MiB");
+    let hello = ClientFrame {
+        frame: Some(In::Hello(Hello {
+            user: "alice".to_owned(),
+            key: vec![7; 32].into(),
+            ..Hello::default()
+        })),
+    };
+    let script = Arc::new(Script::new(|_, _| Some(authenticated())));
+    let sessions = Sessions::new(router(&script));
+    let broken = || Err(Broken::Frame(error.clone()));
+    for frames in [vec![broken()], vec![Ok(hello), broken()]] {
+        let incoming = futures::stream::iter(frames).chain(futures::stream::pending());
+        let answers = sessions.spawn(incoming, Connection::default());
+        let answers: Vec<_> = answers.collect().await;
+        match &answers.last().unwrap().frame {
+            Some(Out::Goodbye(goodbye)) => assert_eq!(goodbye.error.as_ref(), Some(&error)),
+            other => panic!("unexpected {other:?}"),
+        }
+    }
+}
+
+/// Goal: messages over the user's rate are refused with the time to wait, and other frames pass. Method: with the default
+/// settings 10 MiB may be sent at once. Four more messages and a ping follow.
+#[tokio::test(start_paused = true)]
+async fn messages_over_the_rate_are_refused_for_a_while() {
+    const AT_ONCE: usize = 160;
+    const ALL: usize = AT_ONCE + 4;
+    let body = bytes::Bytes::from(vec![7; 64 << 10]);
+    let send = |number| {
+        In::Send(Send {
+            body: body.clone(),
+            ..instruction_counts::send(number)
+        })
+    };
+    let hello = In::Hello(Hello {
+        user: "alice".to_owned(),
+        key: vec![7; 32].into(),
+        ..Hello::default()
+    });
+    let mut frames = vec![hello];
+    frames.extend((0..ALL).map(send));
+    frames.push(In::Ping(Ping { nonce: 1 }));
+    let frames = frames
+        .into_iter()
+        .map(|frame| Ok::<_, Broken>(ClientFrame { frame: Some(frame) }));
+    let incoming = futures::stream::iter(frames).chain(futures::stream::pending());
+
+    let script = Script::new(|_, request| instruction_counts::answer(request)).attaching();
+    let sessions = Sessions::new(router(&Arc::new(script)));
+    let answers = sessions.spawn(incoming, Connection::default());
+    let answers: Vec<_> = answers.take(1 + ALL + 1).collect().await;
+    let errors = answers.iter().filter_map(|frame| match &frame.frame {
+        Some(Out::Answer(answer)) => Some(answer.error.as_ref()),
+        _ => None,
+    });
+    let (refused, accepted): (Vec<_>, Vec<_>) = errors.partition(Option::is_some);
+    assert_eq!((accepted.len(), refused.len()), (AT_ONCE, ALL - AT_ONCE));
+    let is_told = |error: &v1::Error| error.retryable && error.retry_after_ms > 0;
+    assert!(refused.into_iter().flatten().all(is_told));
+}
+
+fn authenticated() -> Response {
+    Response {
+        response: Some(response::Response::Shard(ShardResponse {
+            response: Some(shard_response::Response::Authenticated(
+                Authenticated::default(),
+            )),
+        })),
+    }
+}
+
+/// Goal: a node that is cut off from the cluster sends its clients elsewhere and accepts no new ones. Found by partitions:
+/// clients waited for leaders that only the other nodes could reach. Method: a node with one replica of a group of three,
+/// whose other two never answer.
+#[tokio::test(start_paused = true)]
+async fn a_node_that_hears_no_other_sends_everybody_elsewhere() {
+    let script = Arc::new(Script::new(|_, _| None));
+    let replicas = replicas(&script);
+    let local = LocalReplica {
+        shard: SHARD.0,
+        replica: 1,
+        state: ReplicaState::Active.into(),
+        ..LocalReplica::default()
+    };
+    let members = (1..=3).map(|number| (ReplicaId(number.into()), node(number)));
+    let members: BTreeMap<_, _> = members.collect();
+    replicas.open(&local, Some(members)).await.unwrap();
+    let sessions = Sessions::new(Arc::new(Router::new(Arc::clone(&replicas))));
+    let connect = || {
+        let silent = futures::stream::pending::<Result<ClientFrame, Broken>>();
+        sessions.spawn(silent, Connection::default())
+    };
+    let mut before = connect();
+    tokio::time::sleep(Duration::from_millis(850)).await;
+    for _ in 0..10 {
+        replicas.check_node();
+    }
+    assert!(
+        futures::poll!(before.next()).is_pending(),
+        "the node may just wait for an election"
+    );
+    tokio::time::sleep(Duration::from_millis(150)).await;
+    for _ in 0..10 {
+        replicas.check_node();
+    }
+    for mut frames in [before, connect()] {
+        match frames.next().await.unwrap().frame {
+            Some(Out::Goodbye(goodbye)) => {
+                let error = goodbye.error.unwrap();
+                assert_eq!((error.code(), error.retryable), (Code::GoElsewhere, true));
+            }
+            other => panic!("unexpected {other:?}"),
+        }
+    }
+}
+
+/// Regression: all nodes had the same default name, and a stopping node left every server with its own name out of the
+/// goodbye. Its clients stayed with it until their time-out.
+#[tokio::test]
+async fn a_node_that_stops_names_the_others_whatever_their_names() {
+    let sessions = Sessions::new(router(&Arc::new(Script::new(|_, _| None))));
+    let silent = futures::stream::pending::<Result<ClientFrame, Broken>>();
+    let mut frames = sessions.spawn(silent, Connection::default());
+    sessions.drain(Duration::from_secs(1)).await;
+    let Some(Out::Goodbye(mut goodbye)) = frames.next().await.unwrap().frame else {
+        panic!("no goodbye");
+    };
+    goodbye.servers.sort();
+    assert_eq!(goodbye.servers, ["host-2:7400", "host-3:7400"]);
+}
+
+/// Regression: after an update the last node had no sessions, and another one twice its share, until clients connected again by
+/// themselves. Method: 200 clients at this node and none at two others, of which the second one has fewer sessions.
+#[tokio::test(start_paused = true)]
+async fn a_node_with_most_sessions_sends_some_clients_to_the_others() {
+    let script = Script::new(|_, request| instruction_counts::answer(request)).attaching();
+    let router = router(&Arc::new(script));
+    let sessions = Sessions::new(Arc::clone(&router));
+    tokio::spawn(Arc::clone(&sessions).even_out());
+    let connect = |number: u64| {
+        let hello = In::Hello(Hello {
+            user: format!("user-{number}"),
+            key: vec![7; 32].into(),
+            ..Hello::default()
+        });
+        let hello = Ok::<_, Broken>(ClientFrame { frame: Some(hello) });
+        let incoming = futures::stream::iter([hello]).chain(futures::stream::pending());
+        sessions.spawn(incoming, Connection::default())
+    };
+    let clients: Vec<Frames> = (0..200).map(connect).collect();
+    let mut goodbyes = futures::stream::select_all(clients).filter_map(|frame| {
+        std::future::ready(match frame.frame {
+            Some(Out::Goodbye(goodbye)) => Some(goodbye),
+            _ => None,
+        })
+    });
+    let mut moved = 0;
+    while moved < 60 {
+        for (other, count) in [(2, 20), (3, 10)] {
+            let reading = Reading {
+                sessions: Some(count),
+                ..Reading::default()
+            };
+            router.replicas.vitals.note(node(other), reading, 0);
+        }
+        let soon = Duration::from_millis(100);
+        if let Ok(goodbye) = tokio::time::timeout(soon, goodbyes.next()).await {
+            assert_eq!(goodbye.unwrap().servers, ["host-3:7400", "host-2:7400"]);
+            moved += 1;
+        }
+    }
+}

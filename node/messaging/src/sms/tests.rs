@@ -1,0 +1,205 @@
+#![allow(clippy::unwrap_used)]
+
+use std::fs;
+use std::sync::Arc;
+
+use axum::body::to_bytes;
+use axum::extract::Request;
+use axum::http::request::Parts;
+use reqwest::StatusCode;
+use roost_base::config::{Sms, SmsProvider};
+use roost_cluster::testing::{NOON_MS, SHARD, Script, answered, router};
+use roost_local::Texts;
+use roost_proto::storage::{Job, JobId, command};
+use roost_state::shard::PIN_VALID_MS;
+use tempfile::TempDir;
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
+
+use super::*;
+use crate::jobs::Worker;
+
+const PHONE: &str = "+4915100000001";
+
+fn text() -> Text {
+    Text {
+        to: PHONE.to_owned(),
+        body: "12345 is your PIN".to_owned(),
+        id: "0a".to_owned(),
+    }
+}
+
+/// Settings with a secret in a file, and the directory that keeps it.
+fn settings(provider: SmsProvider, url: &str) -> (TempDir, Sms) {
+    let directory = tempfile::tempdir().unwrap();
+    let secret_file = directory.path().join("secret");
+    fs::write(&secret_file, "secret\n").unwrap();
+    let settings = Sms {
+        provider,
+        url: url.to_owned(),
+        account: "AC1".to_owned(),
+        sender: "+15005550006".to_owned(),
+        secret_file,
+        ..Sms::default()
+    };
+    (directory, settings)
+}
+
+fn provider(settings: &Sms) -> Provider {
+    Provider::load(settings).unwrap().unwrap()
+}
+
+/// A server that gives every request the same answer, and passes it on.
+async fn server(status: StatusCode) -> (String, mpsc::Receiver<(Parts, String)>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let (sender, requests) = mpsc::channel(16);
+    let service = axum::Router::new().fallback(move |request: Request| {
+        let sender = sender.clone();
+        async move {
+            let (head, body) = request.into_parts();
+            let body = to_bytes(body, 1 << 16).await.unwrap();
+            let body = String::from_utf8(body.to_vec()).unwrap();
+            sender.send((head, body)).await.unwrap();
+            let location = [("location", "/elsewhere")];
+            let told = format!("{{\"code\": 21211, \"message\": \"{PHONE} is not valid\"}}");
+            (status, location, told)
+        }
+    });
+    tokio::spawn(async move { axum::serve(listener, service).await });
+    (url, requests)
+}
+
+#[tokio::test]
+async fn twilio_gets_its_form() {
+    let (url, mut requests) = server(StatusCode::CREATED).await;
+    let (_directory, mut settings) = settings(SmsProvider::Twilio, &url);
+    provider(&settings).send(&text(), NOON_MS).await.unwrap();
+    let (head, body) = requests.recv().await.unwrap();
+    assert_eq!(head.method, "POST");
+    assert_eq!(head.uri, "/2010-04-01/Accounts/AC1/Messages.json");
+    // "AC1:secret"
+    assert_eq!(head.headers["authorization"], "Basic QUMxOnNlY3JldA==");
+    assert_eq!(
+        body,
+        "To=%2B4915100000001&From=%2B15005550006&Body=12345+is+your+PIN"
+    );
+    settings.sender = format!("MG{}", "0".repeat(32));
+    provider(&settings).send(&text(), NOON_MS).await.unwrap();
+    let (_, body) = requests.recv().await.unwrap();
+    assert!(body.contains("&MessagingServiceSid=MG0"), "{body}");
+}
+
+#[tokio::test]
+async fn only_passing_troubles_are_tried_again() {
+    for (status, is_retryable) in [
+        (StatusCode::TOO_MANY_REQUESTS, true),
+        (StatusCode::INTERNAL_SERVER_ERROR, true),
+        (StatusCode::SERVICE_UNAVAILABLE, true),
+        (StatusCode::BAD_REQUEST, false),
+        (StatusCode::UNAUTHORIZED, false),
+        (StatusCode::TEMPORARY_REDIRECT, false),
+    ] {
+        let (url, mut requests) = server(status).await;
+        let (_directory, settings) = settings(SmsProvider::Webhook, &url);
+        let error = provider(&settings).send(&text(), NOON_MS).await;
+        let error = error.expect_err("refused");
+        assert_eq!(error.is_retryable(), is_retryable, "{status}");
+        let shown = error.to_string();
+        assert!(
+            shown.contains("21211") && !shown.contains(PHONE),
+            "the code and nothing else: {shown}"
+        );
+        requests.recv().await.unwrap();
+        assert!(requests.try_recv().is_err(), "no redirect is followed");
+    }
+}
+
+/// The server accepts the connection and stays silent. Time stands still until the call waits for nothing but its time-out.
+#[tokio::test(start_paused = true)]
+async fn a_silent_provider_is_left_after_a_while() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let (_directory, settings) = settings(SmsProvider::Webhook, &url);
+    let error = provider(&settings).send(&text(), NOON_MS).await;
+    let error = error.expect_err("no answer");
+    assert!(matches!(error, Error::NoAnswer(_)) && error.is_retryable());
+    assert!(!format!("{:#}", anyhow::Error::from(error)).contains(&url));
+}
+
+/// A job whose PIN was requested this long before noon, after this many failed attempts.
+fn job(age_ms: u64, failures: u32) -> ExternalJob {
+    ExternalJob {
+        shard: SHARD,
+        id: JobId {
+            due_ms: NOON_MS - age_ms,
+            number: 1,
+        },
+        job: Job {
+            failures,
+            job: Some(job::Job::SendPin(SendPin {
+                user: PHONE.to_owned(),
+                request: bytes::Bytes::from_static(&[10; 32]),
+                requested_ms: NOON_MS - age_ms,
+            })),
+        },
+    }
+}
+
+/// Runs a worker on one job, and returns when the job is due again; 0 if it is finished.
+async fn retry_at_of(provider: Option<Provider>, job: ExternalJob) -> u64 {
+    let script = Arc::new(Script::new(|_, _| {
+        answered(roost_proto::storage::outcome::Outcome::Done(
+            roost_proto::storage::Done::default(),
+        ))
+    }));
+    let router = router(&script);
+    let worker = Worker::new(Arc::clone(&router), super::Texts::new(router, provider));
+    let (sender, jobs) = mpsc::channel(1);
+    sender.send(job.clone()).await.unwrap();
+    drop(sender);
+    worker.run(jobs).await;
+    match &script.proposed()[..] {
+        [command::Command::FinishJob(finish)] => {
+            assert_eq!(finish.job, Some(job.id));
+            finish.retry_at_ms
+        }
+        other => panic!("one command is expected: {other:?}"),
+    }
+}
+
+#[tokio::test]
+async fn a_phone_gets_its_pin_after_a_retry() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut texts = Texts::start(directory.path()).await.unwrap();
+    let settings = Sms {
+        provider: SmsProvider::Webhook,
+        url: texts.url().to_owned(),
+        secret_file: texts.secret_file().to_owned(),
+        ..Sms::default()
+    };
+    let provider = || Some(provider(&settings));
+    texts.refuse_next(503);
+    let retry_at_ms = retry_at_of(provider(), job(1_000, 0)).await;
+    assert_eq!(retry_at_ms, NOON_MS + RETRY_PAUSE_MS);
+    assert_eq!(retry_at_of(provider(), job(1_000, 1)).await, 0);
+    let text = texts.next().await;
+    let pin = roost_base::auth::ClusterSecret::default().pin(PHONE, &[10; 32], NOON_MS - 1_000);
+    assert_eq!(text.to, PHONE);
+    assert_eq!(
+        text.text,
+        format!("{pin} is your PIN for Roost. Do not share it.")
+    );
+    assert_eq!(text.pin(), pin);
+    assert_eq!(text.id.len(), 64);
+}
+
+#[tokio::test(start_paused = true)]
+async fn pauses_grow_until_the_pin_expires() {
+    let retry = async |age_ms, failures| retry_at_of(None, job(age_ms, failures)).await;
+    assert_eq!(retry(0, 0).await, NOON_MS + 5_000);
+    assert_eq!(retry(0, 3).await, NOON_MS + 40_000);
+    assert_eq!(retry(PIN_VALID_MS - 40_001, 3).await, NOON_MS + 40_000);
+    assert_eq!(retry(PIN_VALID_MS - 40_000, 3).await, 0, "given up");
+    assert_eq!(retry(PIN_VALID_MS, 0).await, 0, "expired");
+}

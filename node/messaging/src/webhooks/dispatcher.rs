@@ -1,0 +1,298 @@
+//! Brings the messages of a service to its program.
+//!
+//! A delivery is a task with a session of the service. It calls the program for several chats at a
+//! time, sends the replies, and only then acknowledges the entries. So after any failure the same
+//! messages come again, and a reply that was sent before is not sent again.
+//!
+//! The service's job starts the delivery, and its attempts watch it until the queue is empty. The
+//! delivery outlives each attempt, so that a slow call delays no other. When another node starts
+//! one, its session displaces this one.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, ensure};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use roost_base::metrics;
+use roost_base::telemetry::Throttle;
+use roost_base::types::UserId;
+use roost_cluster::replica::ExternalJob;
+use roost_proto::storage::job;
+use roost_proto::v1::server_frame::Frame;
+use roost_proto::v1::{Attach, Code, Error, ReadMark};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::backlog::Backlog;
+use super::local_session::Line;
+use super::payload::{Batch, Reply};
+use super::ssrf_guard::{Clients, check_url};
+use crate::jobs::egress_proxy::Egress;
+use crate::jobs::{Attempt, Service, http_client};
+use crate::session::{LOCAL_WINDOW_MAX, Sessions};
+
+/// Bytes of a webhook's answer. A larger one counts as a failure.
+const ANSWER_BYTES_MAX: usize = 1 << 20;
+/// Time limit for a call of a webhook, with its replies.
+const CALL_MAX: Duration = Duration::from_secs(45);
+/// Time for which one attempt watches a delivery, and holds a place of its worker.
+const WATCH_FOR: Duration = Duration::from_secs(5);
+/// Time limit for the first entries. None come if another node has acknowledged them meanwhile.
+const ENTRIES_WITHIN: Duration = Duration::from_secs(5);
+/// How long the replies of one call wait for the rates of groups. Any user can make a reply
+/// expensive, by adding the service to a large group, and the cursor would wait behind it.
+const GROUPS_WAIT_MAX: Duration = Duration::from_secs(5);
+/// Pause after a delivery has lost its session. It doubles with each attempt, three times.
+const RESTART_PAUSE_MS: u64 = 1_000;
+
+/// Calls the webhooks of the services whose shards this node leads.
+#[derive(Clone)]
+pub struct Webhooks {
+    caller: Arc<Caller>,
+    /// The deliveries that no attempt watches at the moment, by service.
+    deliveries: Arc<Mutex<HashMap<String, AbortOnDropHandle<anyhow::Result<()>>>>>,
+    /// The metric label of this worker's attempts.
+    attempts: &'static str,
+}
+
+struct Caller {
+    sessions: Arc<Sessions>,
+    clients: Clients,
+}
+
+/// The service no longer has a webhook.
+#[derive(Debug, thiserror::Error)]
+#[error("the webhook was removed")]
+struct Removed;
+
+impl Webhooks {
+    /// Returns one handle for each worker, by metric label. They share their deliveries.
+    #[must_use]
+    pub fn new<const N: usize>(sessions: Arc<Sessions>, labels: [&'static str; N]) -> [Self; N] {
+        // Prometheus sees no increase in a counter that first appears as 1.
+        for result in ["done", "retried"] {
+            metrics::WEBHOOK_CALLS.of(result).increment(0);
+        }
+        let clients = Clients::new(Egress::from_env());
+        let (caller, deliveries) = (Arc::new(Caller { sessions, clients }), Arc::default());
+        labels.map(|attempts| Self {
+            caller: Arc::clone(&caller),
+            deliveries: Arc::clone(&deliveries),
+            attempts,
+        })
+    }
+}
+
+impl Caller {
+    /// Serves the queue of a service until it is empty. Fails if the session ends.
+    async fn deliver(self: Arc<Self>, name: String) -> anyhow::Result<()> {
+        let service = UserId::parse(&name)?;
+        let attach = Attach {
+            window_entries: LOCAL_WINDOW_MAX.0,
+            window_bytes: LOCAL_WINDOW_MAX.1,
+            ..Attach::default()
+        };
+        let line = Line::open(&self.sessions, &service, Some(attach)).await;
+        let mut line = line.map_err(refused)?;
+        let (mut calls, mut marks) = (FuturesUnordered::new(), FuturesUnordered::new());
+        let (mut backlog, mut acked_seq, mut is_acking) = (Backlog::default(), 0, false);
+        let mut entries_by = Some(Instant::now() + ENTRIES_WITHIN);
+        while entries_by.is_some() || is_acking || !backlog.is_empty() || !marks.is_empty() {
+            tokio::select! {
+                frame = line.next() => match frame.map_err(refused)? {
+                    Frame::Entries(entries) => {
+                        entries_by = None;
+                        backlog.add(entries);
+                    }
+                    Frame::Ack(answer) => {
+                        answer.error.map_or(Ok(()), Err).map_err(refused)?;
+                        is_acking = false;
+                        marks.push(self.mark_read(&service, backlog.take_read_marks(acked_seq)));
+                    }
+                    _ => {}
+                },
+                Some((batch, result)) = calls.next() => {
+                    backlog.finish(batch, has_succeeded(&service, result)?, Instant::now());
+                }
+                Some(()) = marks.next() => {}
+                () = until(entries_by.or(backlog.retry_at())) => entries_by = None,
+            }
+            while let Some(batch) = backlog.start(Instant::now()) {
+                calls.push(self.handle(&service, batch));
+            }
+            let finished = backlog.finished();
+            if !is_acking && finished.seq > acked_seq {
+                (acked_seq, is_acking) = (finished.seq, true);
+                line.acknowledge(finished).await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn handle(&self, service: &UserId, batch: Batch) -> (Batch, anyhow::Result<()>) {
+        let result = timeout(CALL_MAX, self.call_and_reply(service, &batch)).await;
+        (batch, result.context("the call took too long").flatten())
+    }
+
+    async fn call_and_reply(&self, service: &UserId, batch: &Batch) -> anyhow::Result<()> {
+        let messages = batch.messages();
+        if messages.is_empty() {
+            return Ok(());
+        }
+        let call = json!({"service": service.as_str(), "messages": messages});
+        let (replies, mut failed) = batch.replies(&self.call(service, &call).await?);
+        if !replies.is_empty() {
+            let line = Line::open(&self.sessions, service, None).await;
+            let (mut line, mut patience) = (line.map_err(refused)?, GROUPS_WAIT_MAX);
+            for reply in &replies {
+                let is_sent = send(&mut line, reply, &mut patience).await;
+                failed += usize::from(!is_sent.map_err(refused)?);
+            }
+        }
+        if failed > 0 {
+            metrics::REFUSED_REPLIES.handle().increment(failed as u64);
+            let service = service.as_str();
+            tracing::warn!(
+                service,
+                failed,
+                "replies of a webhook are unreadable or rejected"
+            );
+        }
+        Ok(())
+    }
+
+    async fn mark_read(&self, service: &UserId, marks: Vec<ReadMark>) {
+        if let Err(error) = self.sessions.accounts.mark_read(service, marks).await {
+            // The messages are delivered, and the next mark of their chat covers them.
+            tracing::debug!(code = error.code, "a read mark of a service is refused");
+        }
+    }
+
+    /// Returns the program's answer if its status is 2xx.
+    async fn call(&self, service: &UserId, body: &Value) -> anyhow::Result<Vec<u8>> {
+        let context = &self.sessions.router.context;
+        let known = self
+            .sessions
+            .accounts
+            .service(service)
+            .await
+            .map_err(refused)?;
+        let webhook = known.service.and_then(|service| service.webhook);
+        let url = webhook.ok_or(Removed)?.url;
+        let reach = check_url(&context.config.app, &url).map_err(|why| anyhow!(why))?;
+        let call = self.clients.get(reach)?.post(url);
+        let call = http_client::signed(call, &known.webhook_secret, (context.wall)() / 1000, body);
+        let call = call.build().map_err(reqwest::Error::without_url)?;
+        let exchange = async {
+            let answer = self.clients.send(reach, call).await?;
+            let status = answer.status();
+            ensure!(status.is_success(), "the program has answered {status}");
+            let answer = http_client::body(answer, ANSWER_BYTES_MAX).await?;
+            answer.context("the program's answer has more than 1 MiB")
+        };
+        let answer = timeout(http_client::ANSWER_TIMEOUT, exchange).await;
+        answer.context("the call timed out")?
+    }
+}
+
+impl Service for Webhooks {
+    async fn attempt(&self, job: &ExternalJob) -> Attempt {
+        let Some(job::Job::CallWebhook(service)) = &job.job.job else {
+            return Attempt::Ended;
+        };
+        // A first attempt follows a change of the webhook, so no chat waits for its retry any more.
+        let running = self.deliveries.lock().remove(service);
+        let mut delivery = running.filter(|_| job.job.failures > 0).unwrap_or_else(|| {
+            let delivery = Arc::clone(&self.caller).deliver(service.clone());
+            AbortOnDropHandle::new(tokio::spawn(delivery))
+        });
+        let pause_ms = match timeout(WATCH_FOR, &mut delivery).await {
+            Err(_) => {
+                self.deliveries.lock().insert(service.clone(), delivery);
+                0
+            }
+            Ok(ended) => match ended.context("the delivery was stopped").flatten() {
+                Ok(()) => return Attempt::Ended,
+                Err(error) => {
+                    log_failure(service, &error);
+                    RESTART_PAUSE_MS << job.job.failures.min(3)
+                }
+            },
+        };
+        // Shard time may be ahead of the wall clock.
+        let now_ms = (self.caller.sessions.router.context.wall)().max(job.id.due_ms);
+        Attempt::Again(now_ms.saturating_add(pause_ms + 1))
+    }
+
+    fn measure(&self, working: usize) {
+        metrics::CALLING_WEBHOOKS
+            .of(self.attempts)
+            .set(working as f64);
+    }
+}
+
+/// Counts the result of a call. Fails if no further call can succeed.
+fn has_succeeded(service: &UserId, result: anyhow::Result<()>) -> anyhow::Result<bool> {
+    match &result {
+        Ok(()) => metrics::WEBHOOK_CALLS.of("done").increment(1),
+        Err(error) if error.is::<Removed>() => return Err(Removed.into()),
+        Err(error) => log_failure(service.as_str(), error),
+    }
+    Ok(result.is_ok())
+}
+
+fn log_failure(service: &str, error: &anyhow::Error) {
+    static FAILURES: Throttle = Throttle::new();
+    metrics::WEBHOOK_CALLS.of("retried").increment(1);
+    if let Some(times) = FAILURES.count() {
+        let error = format!("{error:#}");
+        tracing::warn!(service, times, error, "a webhook is called again later");
+    }
+}
+
+/// Waits until this time, or forever.
+async fn until(at: Option<Instant>) {
+    match at {
+        Some(at) => sleep_until(at).await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Sends a reply, and waits while the service is over its rate. False if the reply is refused for good, or if it is for a group and
+/// would wait for longer than the `patience` that is left.
+async fn send(line: &mut Line, reply: &Reply, patience: &mut Duration) -> Result<bool, Error> {
+    loop {
+        match line.send(&reply.to, &reply.id, &reply.text, 0).await {
+            Ok(_) => return Ok(true),
+            Err(error) if error.code() == Code::Overloaded && error.retry_after_ms > 0 => {
+                let wait = Duration::from_millis(error.retry_after_ms);
+                if UserId::is_group(reply.to.as_str()) {
+                    let Some(left) = patience.checked_sub(wait) else {
+                        return Ok(false);
+                    };
+                    *patience = left;
+                }
+                sleep(wait).await;
+            }
+            Err(error) if error.retryable || ends_session(error.code()) => return Err(error),
+            Err(_) => return Ok(false),
+        }
+    }
+}
+
+/// Whether a final refusal is about the session, and says nothing about a message.
+fn ends_session(code: Code) -> bool {
+    use Code::{BadCursor, Displaced, Internal, Suspended, Unauthenticated};
+    matches!(
+        code,
+        BadCursor | Displaced | Internal | Suspended | Unauthenticated
+    )
+}
+
+fn refused(error: Error) -> anyhow::Error {
+    anyhow!("{}: {}", error.code().as_str_name(), error.message)
+}

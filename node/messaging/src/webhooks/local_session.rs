@@ -1,0 +1,128 @@
+//! A session of a service within this process.
+
+use std::sync::Arc;
+
+use futures::StreamExt as _;
+use roost_base::types::UserId;
+use roost_cluster::listener::Connection;
+use roost_cluster::router::client_errors;
+use roost_proto::v1::client_frame::Frame as In;
+use roost_proto::v1::server_frame::Frame as Out;
+use roost_proto::v1::{
+    Ack, Attach, ClientFrame, Code, Cursor, Error, Hello, Kind, ReceiptAck, Send, SendAnswer,
+};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+
+use crate::session::{Broken, Frames, Sessions};
+
+/// A session that does one thing at a time. It ends when it is dropped. Each method fails with the reason if the session has ended.
+pub struct Line {
+    said: mpsc::Sender<Result<ClientFrame, Broken>>,
+    heard: Frames,
+    /// The server's time when the session began. Lines are short, so it is the sending time of all messages.
+    opened_ms: u64,
+}
+
+impl Line {
+    /// Logs in. With `attach` the session receives the queue of the service.
+    pub async fn open(
+        sessions: &Arc<Sessions>,
+        service: &UserId,
+        attach: Option<Attach>,
+    ) -> Result<Self, Error> {
+        let (said, incoming) = mpsc::channel(1);
+        let mut line = Self {
+            said,
+            heard: sessions.spawn(ReceiverStream::new(incoming), Connection::default()),
+            opened_ms: 0,
+        };
+        let credential = sessions.accounts.service_credential(service);
+        let hello = Hello {
+            user: credential.user,
+            key: credential.key,
+            attach,
+            ..Hello::default()
+        };
+        line.say(In::Hello(hello)).await;
+        loop {
+            if let Out::Welcome(welcome) = line.next().await? {
+                line.opened_ms = welcome.server_time_ms;
+                return Ok(line);
+            }
+        }
+    }
+
+    /// Sends a text, and returns its answer once it is accepted. The same id for the same recipient creates no second message.
+    pub async fn send(
+        &mut self,
+        to: &UserId,
+        id: &str,
+        text: &str,
+        ttl_ms: u64,
+    ) -> Result<SendAnswer, Error> {
+        // Each message has a chain of its own. The order holds because the next one waits for this answer.
+        let send = Send {
+            chain: rand::random_range(1..=u64::MAX),
+            position: 1,
+            kind: Kind::Text.into(),
+            body: text.to_owned().into(),
+            sent_at_ms: self.opened_ms,
+            ttl_ms,
+            ..Send::default()
+        };
+        self.ask(to, id, send).await
+    }
+
+    /// The status of a message that the service has sent.
+    pub async fn status(&mut self, to: &UserId, id: &str) -> Result<SendAnswer, Error> {
+        let question = Send {
+            status_of: Some(Cursor::default()),
+            ..Send::default()
+        };
+        let status = self.ask(to, id, question).await;
+        status.map_err(|error| match error.code() {
+            Code::IdTooOld => {
+                client_errors::last(Code::NotFound, "no message with this id is remembered")
+            }
+            _ => error,
+        })
+    }
+
+    /// Acknowledges entries. The answer is one of the next frames.
+    pub(super) async fn acknowledge(&self, cursor: Cursor) {
+        let cursor = Some(cursor);
+        self.say(In::Ack(Ack { cursor })).await;
+    }
+
+    async fn ask(&mut self, to: &UserId, id: &str, send: Send) -> Result<SendAnswer, Error> {
+        let (id, to) = (id.to_owned(), to.to_string());
+        self.say(In::Send(Send { id, to, ..send })).await;
+        loop {
+            if let Out::Answer(mut answer) = self.next().await? {
+                return answer.error.take().map_or(Ok(answer), Err);
+            }
+        }
+    }
+
+    async fn say(&self, frame: In) {
+        // If the session has ended, its last frame says why.
+        drop(self.said.send(Ok(ClientFrame { frame: Some(frame) })).await);
+    }
+
+    /// The next frame. Receipts are acknowledged, because programs ask for the status of their messages.
+    pub(super) async fn next(&mut self) -> Result<Out, Error> {
+        let ended = || client_errors::retryable(Code::Unavailable, "the session has ended", 0);
+        let frame = self.heard.next().await.and_then(|frame| frame.frame);
+        match frame.ok_or_else(ended)? {
+            Out::Goodbye(goodbye) => Err(goodbye.error.unwrap_or_else(ended)),
+            Out::Receipts(receipts) => {
+                let last = receipts.receipts.last();
+                let revision = last.map_or(receipts.missed_up_to, |last| last.revision);
+                self.say(In::ReceiptAck(ReceiptAck { revision })).await;
+                Ok(Out::Receipts(receipts))
+            }
+            frame => Ok(frame),
+        }
+    }
+}

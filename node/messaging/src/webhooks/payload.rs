@@ -1,0 +1,244 @@
+//! What a webhook gets and what it answers, as JSON. `proto/openapi.json` describes both.
+
+use std::collections::HashMap;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use roost_base::app_ids;
+use roost_base::types::UserId;
+use roost_client::{file_of, text_of};
+use roost_proto::v1::{Envelope, Relation};
+use roost_state::shard::message_id;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
+
+/// Replies in one answer of a webhook. Further ones are counted as refused.
+const REPLIES_MAX: usize = 500;
+
+/// The ids of replies begin like this.
+const REPLY: &str = "reply.";
+
+/// The messages of one call, which are all in one chat.
+pub(super) struct Batch {
+    pub(super) chat: String,
+    pub(super) envelopes: Vec<Envelope>,
+}
+
+/// A text that a program sends in the chat of a message.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Reply {
+    pub(super) to: UserId,
+    /// Follows from the message, so that a repeated call creates no second reply.
+    pub(super) id: String,
+    pub(super) text: String,
+}
+
+/// Each reply is read by itself. A program that cuts a user's text within an emoji then loses only this one.
+#[derive(Deserialize)]
+struct WrittenAnswer {
+    replies: Option<Vec<Box<RawValue>>>,
+}
+
+#[derive(Deserialize)]
+struct Written {
+    message: String,
+    text: String,
+}
+
+impl Batch {
+    /// Returns the messages for the program, without texts that were withdrawn while they waited.
+    pub(super) fn messages(&self) -> Vec<Value> {
+        let messages = self.envelopes.iter().filter(|it| !it.is_withdrawn);
+        messages.filter_map(|it| message(id(it), it)).collect()
+    }
+
+    /// Returns the replies in a program's answer, and how many more are left out. An unreadable
+    /// answer counts as one; plain text without brackets, such as `OK`, has none.
+    ///
+    /// The reply of a program gets no reply. Two programs in one group would otherwise answer each other forever.
+    pub(super) fn replies(&self, answer: &[u8]) -> (Vec<Reply>, usize) {
+        let text = String::from_utf8_lossy(answer);
+        let text = text.trim_start_matches('\u{feff}').trim();
+        let Ok(WrittenAnswer { replies }) = serde_json::from_str(text) else {
+            let is_plain = text == "[]" || !text.contains(['{', '[', char::REPLACEMENT_CHARACTER]);
+            return (Vec::new(), usize::from(!is_plain));
+        };
+        let written = replies.unwrap_or_default();
+        let is_reply = |it: &&Envelope| UserId::is_service(&it.from) && it.id.starts_with(REPLY);
+        let asked = self.envelopes.iter().filter(|it| !is_reply(it));
+        let mut counts: HashMap<String, usize> = asked.map(|it| (id(it), 0)).collect();
+        let replies = written.iter().take(REPLIES_MAX).filter_map(|reply| {
+            let Written { message, text } = serde_json::from_str(reply.get()).ok()?;
+            let count = counts.get_mut(&message)?;
+            *count += 1;
+            Some(Reply {
+                to: UserId::parse(&self.chat).ok()?,
+                id: format!("{REPLY}{message}.{count}"),
+                text,
+            })
+        });
+        let replies: Vec<Reply> = replies.collect();
+        let malformed = written.len() - replies.len();
+        (replies, malformed)
+    }
+}
+
+/// Returns the id under which a webhook gets a message: 32 hexadecimal digits.
+fn id(envelope: &Envelope) -> String {
+    hex(&message_id(envelope))
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Returns the user or group in whose chat a message is.
+pub(super) fn chat(envelope: &Envelope) -> &str {
+    if envelope.group.is_empty() {
+        &envelope.from
+    } else {
+        &envelope.group
+    }
+}
+
+/// `None` for a message that says nothing, such as a mark of an XMPP app.
+fn message(id: String, envelope: &Envelope) -> Option<Value> {
+    let mut message = json!({
+        "id": id,
+        "from": app_ids::address(&envelope.from),
+        "chat": app_ids::address(chat(envelope)),
+        "sent_at_ms": envelope.sent_at_ms,
+    });
+    let file = file_of(envelope);
+    let text = file.as_ref().map(|file| file.text.as_str().into());
+    let text = text.or_else(|| text_of(envelope));
+    let kind = match (envelope.about.as_ref().map(|about| about.relation()), &text) {
+        (Some(Relation::Reaction), _) => "reaction",
+        (Some(Relation::Edit), _) => "edit",
+        (Some(Relation::Deletion), _) => "deletion",
+        _ if file.is_some() => "file",
+        (_, Some(text)) if text.is_empty() => return None,
+        (_, Some(_)) => "text",
+        (_, None) => "data",
+    };
+    message["kind"] = kind.into();
+    message["text"] = text.as_deref().unwrap_or_default().into();
+    if let Some(about) = &envelope.about {
+        let (from, seq) = (
+            app_ids::address(&about.author),
+            about.place.unwrap_or_default().seq,
+        );
+        let id = Some(hex(&envelope.about_id)).filter(|id| !id.is_empty());
+        message["relates_to"] = json!({"id": id, "from": from, "seq": seq});
+    }
+    if kind == "data" {
+        message["data"] = STANDARD.encode(&envelope.body).into();
+    }
+    if let Some(file) = &file {
+        message["file"] = json!({"name": file.name, "type": file.r#type, "size": file.size});
+    }
+    Some(message)
+}
+
+#[cfg(test)]
+mod tests {
+    use roost_proto::v1::{Cursor, Kind};
+
+    use super::*;
+
+    /// Two texts in a group.
+    fn batch() -> Batch {
+        let chat = "group.app.team".to_owned();
+        let text = |from: &str| Envelope {
+            from: from.to_owned(),
+            group: chat.clone(),
+            kind: Kind::Text.into(),
+            body: "Hello".into(),
+            ..Envelope::default()
+        };
+        let envelopes = vec![text("user._ann"), text("+4915100000001")];
+        Batch { chat, envelopes }
+    }
+
+    fn id_at(index: usize) -> String {
+        id(&batch().envelopes[index])
+    }
+
+    #[test]
+    fn a_message_that_is_resent_after_a_restore_keeps_its_id() {
+        let mut restored = batch();
+        let (incarnation, seq) = (1, 1 << 40);
+        restored.envelopes[0].place = Some(Cursor { incarnation, seq });
+        assert_eq!(restored.messages(), batch().messages());
+        restored.envelopes[0].sent_at_ms += 1;
+        assert_ne!(restored.messages()[0]["id"], id_at(0));
+    }
+
+    #[test]
+    fn a_program_gets_messages_with_the_ids_of_its_app() {
+        let message = |id, from| json!({"id": id, "from": from, "chat": "group:team", "sent_at_ms": 0, "kind": "text", "text": "Hello"});
+        let wanted = [
+            message(id_at(0), "user:Ann"),
+            message(id_at(1), "+4915100000001"),
+        ];
+        assert_eq!(batch().messages(), wanted);
+    }
+
+    #[test]
+    fn a_reply_goes_to_the_chat_of_its_message_under_an_id_that_repeats() {
+        let written = [id_at(1), id_at(0), id_at(1), "other".into()]
+            .map(|id| json!({"message": id, "text": "Hi"}));
+        let answer = format!("\u{feff}{}", json!({"replies": written}));
+        let (replies, malformed) = batch().replies(answer.as_bytes());
+        assert!(replies.iter().all(|it| it.to.as_str() == "group.app.team"));
+        let ids: Vec<_> = replies.into_iter().map(|it| it.id).collect();
+        let wanted = [(1, 1), (0, 1), (1, 2)].map(|(at, n)| format!("reply.{}.{n}", id_at(at)));
+        assert_eq!((ids, malformed), (wanted.to_vec(), 1));
+    }
+
+    #[test]
+    fn an_unreadable_answer_is_counted() {
+        for answer in ["", "OK", "[]", "{}"] {
+            assert_eq!(batch().replies(answer.as_bytes()), (Vec::new(), 0));
+        }
+        let utf16 = b"\xff\xfe{\0}\0";
+        for answer in [
+            &b"Warning: x {}"[..],
+            b"[{}, {}]",
+            b"[{}]x",
+            b"\x1f\x8b",
+            utf16,
+        ] {
+            assert_eq!(batch().replies(answer), (Vec::new(), 1), "{answer:?}");
+        }
+    }
+
+    #[test]
+    fn half_an_emoji_in_one_reply_costs_no_other() {
+        let answer = r#"{"replies": [{"message": "FIRST", "text": "\ud83d"}, {"message": "LAST", "text": "Hi"}]}"#;
+        let answer = answer
+            .replace("FIRST", &id_at(0))
+            .replace("LAST", &id_at(1));
+        let answer = answer.as_bytes();
+        let (replies, malformed) = batch().replies(answer);
+        assert_eq!((replies.len(), malformed), (1, 1));
+        assert_eq!(batch().replies(&answer[..50]), (Vec::new(), 1));
+    }
+
+    #[test]
+    fn programs_do_not_answer_each_other_for_ever() {
+        for (from, id, answered) in [
+            ("bot", "reply.1-1.1", 0),
+            ("bot", "order-17", 1),
+            ("user.ann", "reply.1-1.1", 1),
+        ] {
+            let mut batch = batch();
+            let envelope = &mut batch.envelopes[1];
+            (envelope.from, envelope.id) = (from.into(), id.into());
+            let answer = json!({"replies": [{"message": super::id(envelope), "text": "Hi"}]});
+            let (replies, _) = batch.replies(answer.to_string().as_bytes());
+            assert_eq!(replies.len(), answered, "{from} {id}");
+        }
+    }
+}

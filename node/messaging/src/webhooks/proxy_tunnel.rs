@@ -1,0 +1,159 @@
+//! HTTPS calls through an HTTP proxy to an IP address that the caller has checked.
+//!
+//! `reqwest` gives the proxy a host name, which the proxy resolves. A name that resolves to a
+//! public address for the node could then resolve to a private one for the proxy (DNS rebinding).
+//! Here `CONNECT` names the checked address, while TLS and `Host` still use the name.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use anyhow::{Context as _, anyhow};
+use hyper::client::conn::http1;
+use hyper::header;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::proxy::Tunnel;
+use hyper_util::client::proxy::matcher::Intercept;
+use hyper_util::rt::TokioIo;
+use reqwest::{Body, Request, Response};
+use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, RootCertStore};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+use tower::Service as _;
+
+use crate::jobs::http_client;
+
+/// Returns a TLS client that trusts `roots`.
+pub(super) fn connector(roots: RootCertStore) -> Result<TlsConnector, rustls::Error> {
+    let config = ClientConfig::builder_with_provider(roost_client::wire::provider())
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    Ok(Arc::new(config).into())
+}
+
+/// Sends `request` over a new tunnel to the first of `addresses` that the proxy reaches. The caller
+/// sets the time limit for the response; the connection closes when this future or the response is
+/// dropped.
+pub(super) async fn send(
+    proxy: &Intercept,
+    addresses: &[SocketAddr],
+    tls: &TlsConnector,
+    request: Request,
+) -> anyhow::Result<Response> {
+    let url = request.url().clone();
+    let host = url.host_str().context("the URL has no host")?;
+    let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
+    let stream = tls.connect(name, open(proxy, addresses).await?).await?;
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    tokio::spawn(connection);
+
+    let mut request =
+        hyper::Request::<Body>::try_from(request).map_err(reqwest::Error::without_url)?;
+    let target = request.uri().path_and_query().cloned();
+    *request.uri_mut() = target.context("the URL has no path")?.into();
+    request
+        .headers_mut()
+        .insert(header::HOST, url.authority().parse()?);
+    Ok(sender.send_request(request).await?.map(Body::wrap).into())
+}
+
+async fn open(proxy: &Intercept, addresses: &[SocketAddr]) -> anyhow::Result<TcpStream> {
+    let mut tunnel = Tunnel::new(proxy.uri().clone(), HttpConnector::new());
+    if let Some(credentials) = proxy.basic_auth() {
+        tunnel = tunnel.with_auth(credentials.clone());
+    }
+    let mut failure = anyhow!("the host has no address");
+    for address in addresses {
+        let target = format!("https://{address}").parse()?;
+        match timeout(http_client::CONNECT_TIMEOUT, tunnel.call(target)).await {
+            Ok(Ok(stream)) => return Ok(stream.into_inner()),
+            Ok(Err(error)) => failure = error.into(),
+            Err(elapsed) => failure = elapsed.into(),
+        }
+    }
+    Err(failure.context("cannot connect through HTTPS_PROXY"))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use hyper_util::client::proxy::matcher::Matcher;
+    use rustls::ServerConfig;
+    use rustls::pki_types::PrivateKeyDer;
+    use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+    use tokio_rustls::TlsAcceptor;
+
+    use super::*;
+
+    async fn read_until(stream: &mut (impl AsyncRead + Unpin), end: &str) -> String {
+        let mut text = String::new();
+        while !text.ends_with(end) {
+            text.push(stream.read_u8().await.unwrap().into());
+        }
+        text
+    }
+
+    /// Method: the test plays both the proxy and, inside the tunnel, the webhook.
+    #[tokio::test]
+    async fn the_proxy_gets_the_checked_address_and_the_webhook_its_name() {
+        let identity = rcgen::generate_simple_self_signed(["bot.invalid".to_owned()]).unwrap();
+        let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
+        let server = ServerConfig::builder_with_provider(roost_client::wire::provider())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(vec![identity.cert.der().clone()], key)
+            .unwrap();
+        let mut roots = RootCertStore::empty();
+        roots.add(identity.cert.der().clone()).unwrap();
+
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let proxy = format!("http://ann:secret@{}", listener.local_addr().unwrap());
+        let serving = async {
+            let (mut unreachable, _) = listener.accept().await.unwrap();
+            read_until(&mut unreachable, "\r\n\r\n").await;
+            unreachable
+                .write_all(b"HTTP/1.1 503 No\r\n\r\n")
+                .await
+                .unwrap();
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let connect = read_until(&mut stream, "\r\n\r\n").await;
+            stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
+            let mut stream = TlsAcceptor::from(Arc::new(server))
+                .accept(stream)
+                .await
+                .unwrap();
+            let request = read_until(&mut stream, "ping").await;
+            let response = b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\npong";
+            stream.write_all(response).await.unwrap();
+            stream.flush().await.unwrap();
+            (connect, request)
+        };
+        let calling = async {
+            let url = "https://bot.invalid:8443/roost?a=b";
+            let proxy = Matcher::builder()
+                .https(proxy)
+                .build()
+                .intercept(&url.parse().unwrap());
+            let client = http_client::builder().tls_certs_only([]).build().unwrap();
+            let request = client.post(url).body("ping").build().unwrap();
+            let addresses = ["[2001:db8::1]:8443", "192.0.2.1:8443"].map(|it| it.parse().unwrap());
+            let (proxy, tls) = (proxy.unwrap(), connector(roots).unwrap());
+            let response = send(&proxy, &addresses, &tls, request).await.unwrap();
+            response.text().await.unwrap()
+        };
+        let ((connect, request), response) = tokio::join!(serving, calling);
+        assert!(connect.starts_with("CONNECT 192.0.2.1:8443 "), "{connect}");
+        assert!(connect.contains("Proxy-Authorization: Basic"), "{connect}");
+        assert!(
+            request.starts_with("POST /roost?a=b HTTP/1.1\r\n"),
+            "{request}"
+        );
+        assert!(request.contains("host: bot.invalid:8443\r\n"), "{request}");
+        assert_eq!(response, "pong");
+    }
+}

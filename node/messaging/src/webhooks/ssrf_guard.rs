@@ -1,0 +1,197 @@
+//! Which hosts a webhook may call.
+//!
+//! A webhook must not reach into the cluster's own network, unless `app.private_hosts` names its host. The addresses of a name are checked
+//! when they are resolved for the connection itself, so a name that changes its address gains nothing. Redirects are not followed.
+//! Behind an HTTP proxy the node still resolves the name itself, and has the proxy connect to a
+//! checked address ([`proxy_tunnel`]).
+
+use std::collections::HashMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use reqwest::{Client, Request, Response, Url};
+use roost_base::config::App;
+use rustls::RootCertStore;
+use tokio::sync::OnceCell;
+use tokio_rustls::TlsConnector;
+
+use super::proxy_tunnel;
+use crate::jobs::egress_proxy::Egress;
+use crate::jobs::http_client;
+use crate::limiter::is_public;
+
+/// Bytes of the URL of a webhook.
+const URL_BYTES_MAX: usize = 2048;
+
+const PRIVATE: &str =
+    "a webhook needs https:// and a public address, unless app.private_hosts names its host";
+
+/// How a webhook is called.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Reach {
+    Public,
+    Private { is_encrypted: bool },
+}
+
+/// The HTTP clients for webhooks. Each is made when it is first needed, because a system may have no certificate authorities.
+pub(super) struct Clients {
+    clients: Mutex<HashMap<Reach, Client>>,
+    egress: Egress,
+    tunnel_tls: OnceCell<TlsConnector>,
+}
+
+/// Checks the URL of a webhook, as far as that is possible without resolving its host.
+///
+/// # Errors
+/// The reason, for the administrator.
+pub fn check_url(app: &App, text: &str) -> Result<Reach, &'static str> {
+    let url = Url::parse(text)
+        .ok()
+        .filter(|_| text.len() <= URL_BYTES_MAX);
+    let url = url.filter(|url| ["http", "https"].contains(&url.scheme()));
+    let url = url.ok_or("a webhook is a URL like https://example.com/roost")?;
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+    let is_encrypted = url.scheme() == "https";
+    if app.private_hosts.iter().any(|allowed| allowed == host) {
+        return Ok(Reach::Private { is_encrypted });
+    }
+    let is_private = host
+        .parse()
+        .is_ok_and(|address: IpAddr| !is_public(address));
+    (is_encrypted && !is_private)
+        .then_some(Reach::Public)
+        .ok_or(PRIVATE)
+}
+
+impl Clients {
+    pub(super) fn new(egress: Egress) -> Self {
+        Self {
+            clients: Mutex::default(),
+            egress,
+            tunnel_tls: OnceCell::new(),
+        }
+    }
+
+    /// Sends a request to a URL for which [`check_url`] has returned `reach`.
+    pub(super) async fn send(&self, reach: Reach, request: Request) -> anyhow::Result<Response> {
+        let url = request.url();
+        let proxy = match reach {
+            Reach::Public => self.egress.proxy_for(&url.as_str().parse()?),
+            Reach::Private { .. } => None,
+        };
+        let Some(proxy) = proxy else {
+            let response = self.get(reach)?.execute(request).await;
+            return Ok(response.map_err(reqwest::Error::without_url)?);
+        };
+        let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+        let addresses = resolve_public(host, url.port().unwrap_or(443)).await?;
+        let tls = self.tunnel_tls.get_or_try_init(async || {
+            let mut roots = RootCertStore::empty();
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            proxy_tunnel::connector(roots)
+        });
+        proxy_tunnel::send(&proxy, &addresses, tls.await?, request).await
+    }
+
+    pub(super) fn get(&self, reach: Reach) -> reqwest::Result<Client> {
+        if let Some(client) = self.clients.lock().get(&reach) {
+            return Ok(client.clone());
+        }
+        let client = match reach {
+            Reach::Public => http_client::builder()
+                .dns_resolver(Arc::new(PublicOnly))
+                .build(),
+            Reach::Private { is_encrypted: true } => http_client::client("https:"),
+            Reach::Private { .. } => http_client::client("http:"),
+        }?;
+        self.clients.lock().insert(reach, client.clone());
+        Ok(client)
+    }
+}
+
+/// Resolves names to their public addresses.
+struct PublicOnly;
+
+impl Resolve for PublicOnly {
+    fn resolve(&self, name: Name) -> Resolving {
+        Box::pin(async move {
+            let public = resolve_public(name.as_str(), 0).await?;
+            Ok(Box::new(public.into_iter()) as Addrs)
+        })
+    }
+}
+
+/// Returns the public addresses of `host`. Fails if it has none.
+async fn resolve_public(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+    let found = tokio::net::lookup_host((host, port)).await?;
+    let public: Vec<SocketAddr> = found.filter(|it| is_public(it.ip())).collect();
+    if public.is_empty() {
+        return Err(io::Error::other(PRIVATE));
+    }
+    Ok(public)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_webhook_reaches_only_private_hosts_that_are_named() {
+        let app = App {
+            private_hosts: vec!["bots.internal".to_owned()],
+            ..App::default()
+        };
+        let reach = |url| check_url(&app, url).ok();
+        assert_eq!(reach("https://example.com/roost"), Some(Reach::Public));
+        let is_encrypted = false;
+        let private = Some(Reach::Private { is_encrypted });
+        assert_eq!(reach("http://bots.internal:8080/"), private);
+        for refused in [
+            "http://example.com/",
+            "http://bots.internal@example.com/",
+            "file:///etc/passwd",
+            "https://127.0.0.1:7650/",
+            "https://2130706433/",
+            "https://0/",
+            "https://10.0.0.1/",
+            "https://169.254.169.254/",
+            "https://[::]/",
+            "https://[::ffff:10.0.0.1]/",
+            "https://[64:ff9b::a00:1]/",
+            "https://[fd00::1]/",
+        ] {
+            assert_eq!(reach(refused), None, "{refused}");
+        }
+    }
+
+    /// Method: the URL skips [`check_url`], so it stands for a name that resolves to its address.
+    #[tokio::test]
+    async fn the_proxy_is_asked_only_for_public_addresses() {
+        let proxy = tokio::net::TcpListener::bind("127.0.0.1:0")
+            .await
+            .expect("a port");
+        let proxy_url = format!("http://{}", proxy.local_addr().expect("an address"));
+        let variable = |name: &str| (name == "HTTPS_PROXY").then(|| proxy_url.clone());
+        let clients = Clients::new(Egress::from_variables(variable));
+        for (url, is_proxied) in [("https://10.0.0.1/", false), ("https://192.0.2.1/", true)] {
+            let request = Request::new(reqwest::Method::POST, url.parse().expect("a URL"));
+            tokio::select! {
+                _ = proxy.accept() => assert!(is_proxied, "{url}"),
+                result = clients.send(Reach::Public, request) => {
+                    assert!(!is_proxied, "{url}: {result:?}");
+                    assert_eq!(result.expect_err("refused").to_string(), PRIVATE);
+                }
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_name_of_a_private_address_is_not_resolved() {
+        let name = "localhost".parse().expect("a name");
+        let refused = PublicOnly.resolve(name).await.err();
+        assert_eq!(refused.map(|error| error.to_string()), Some(PRIVATE.into()));
+    }
+}

@@ -1,0 +1,306 @@
+//! Deletes old backups, the remains of failed runs, and the files that no backup needs.
+//!
+//! Retention applies to each cluster separately. It starts at the cluster's newest backup that has
+//! just been read completely and found intact; without one, no backup of that cluster is deleted.
+//! The whole [`Plan`] is made before anything is deleted, and carrying it out needs no free space.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result, ensure};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use roost_proto::storage::Contents;
+
+use super::encryption::Damaged;
+use super::read::{check, parts};
+use super::repository::{
+    BACKUPS, FILES, Repository, backup_of, contents_object, unfinished_object,
+};
+use super::{Lock, Name, PARTS_AT_ONCE};
+
+/// The backups to keep of one cluster. A backup stays if any rule keeps it; the default keeps all.
+///
+/// Days and weeks (UTC) count only if they have a backup. No rule depends on the current time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Retention {
+    /// Number of newest backups.
+    pub last: usize,
+    /// Number of days whose last backup stays.
+    pub daily: usize,
+    /// Number of weeks whose last backup stays.
+    pub weekly: usize,
+}
+
+/// The backups that a prune may delete.
+#[derive(Clone, Copy, Debug)]
+pub enum Scope<'a> {
+    /// Those that the retention does not keep, of one cluster or of each.
+    Expired(Retention, Option<&'a str>),
+    /// The same for the cluster of this backup, which was verified when it was written.
+    ReplacedBy(Retention, &'a Name),
+    /// All backups of this cluster. Another cluster must have a newer, intact backup.
+    Cluster(&'a str),
+}
+
+/// The decision about one backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// The backup stays.
+    Keep,
+    /// The backup cannot be restored completely. It fills no slot of the retention, and stays until
+    /// it is older than all that are kept.
+    KeepDamaged,
+    /// The backup is deleted.
+    Delete,
+    /// The remains of a failed run are deleted.
+    DeleteIncomplete,
+}
+
+/// Everything that a prune deletes.
+#[derive(Debug, Default)]
+pub struct Plan {
+    /// The decision about each backup, oldest first.
+    pub backups: BTreeMap<Name, Verdict>,
+    /// Number of users' files that no remaining backup needs.
+    pub files: usize,
+    /// Total size of all that is deleted, in bytes.
+    pub bytes: u64,
+    objects: Vec<String>,
+    temporary: Vec<PathBuf>,
+}
+
+/// The manifests of all complete backups; `None` if one is damaged.
+type Manifests = BTreeMap<Name, Option<Contents>>;
+
+impl Plan {
+    /// Decides what to delete. Changes nothing.
+    ///
+    /// # Errors
+    /// The repository cannot be read, or the scope names a cluster without backups. For
+    /// [`Scope::Cluster`]: no other cluster has a newer, intact backup.
+    pub async fn new(repository: &Repository, scope: Scope<'_>) -> Result<Self> {
+        let mut manifests = Manifests::new();
+        for name in repository.backups().await? {
+            let contents = unless_damaged(repository.contents(&name).await)?;
+            manifests.insert(name, contents);
+        }
+        let mut backups = decide(repository, &manifests, scope).await?;
+        let (mut plan, last) = Self::for_backups(repository, &mut backups).await?;
+        // Without any backup or failed run, the repository may be a copy that has just begun.
+        let files = unused_files(repository, &manifests, &backups).await?;
+        let files = files.filter(|_| !backups.is_empty()).unwrap_or_default();
+        plan.files = files.len();
+        plan.bytes += files.values().sum::<u64>();
+        plan.objects.extend(files.into_keys().chain(last));
+        Ok(Self { backups, ..plan })
+    }
+
+    /// Plans to delete only the states that failed runs have left. Their files stay for reuse.
+    pub(super) async fn for_failed_runs(repository: &Repository) -> Result<Self> {
+        let complete = repository.backups().await?.into_iter();
+        let mut backups = complete.map(|name| (name, Verdict::Keep)).collect();
+        Ok(Self::for_backups(repository, &mut backups).await?.0)
+    }
+
+    /// Plans to delete the states of these backups, and adds the failed runs to them. Also returns
+    /// their manifests and markers. These go last, so that the next prune finds what is left.
+    async fn for_backups(
+        repository: &Repository,
+        backups: &mut BTreeMap<Name, Verdict>,
+    ) -> Result<(Self, Vec<String>)> {
+        let (mut plan, mut last) = (Self::default(), Vec::new());
+        for (object, bytes) in repository.list(BACKUPS).await? {
+            let Some(name) = backup_of(&object) else {
+                continue;
+            };
+            let is_state = object != contents_object(&name) && object != unfinished_object(&name);
+            let verdict = *backups.entry(name).or_insert(Verdict::DeleteIncomplete);
+            if matches!(verdict, Verdict::Delete | Verdict::DeleteIncomplete) {
+                plan.bytes += bytes;
+                let objects = if is_state {
+                    &mut plan.objects
+                } else {
+                    &mut last
+                };
+                objects.push(object);
+            }
+        }
+        for (path, bytes) in repository.temporary_files()? {
+            plan.bytes += bytes;
+            plan.temporary.push(path);
+        }
+        Ok((plan, last))
+    }
+
+    /// Carries out a plan that was made under the same lock.
+    ///
+    /// # Errors
+    /// An object cannot be deleted, or the lock is lost. The next prune deletes the rest.
+    pub async fn execute(&self, repository: &Repository, lock: &Lock) -> Result<()> {
+        repository.progress.start("deleting", None);
+        for path in &self.temporary {
+            fs::remove_file(path).with_context(|| format!("cannot delete {}", path.display()))?;
+            // This fails, as it should, unless the directory is empty now.
+            drop(path.parent().map(fs::remove_dir));
+        }
+        for object in &self.objects {
+            lock.check()?;
+            repository.delete(object).await?;
+        }
+        Ok(())
+    }
+}
+
+impl Retention {
+    /// Returns the backups to keep, given intact ones from the newest to the oldest.
+    fn select<'a>(self, backups: &[&'a Name]) -> BTreeSet<&'a Name> {
+        type Period = fn(&Name) -> u64;
+        let rules: [(usize, Period); 3] = [
+            (self.last, |name| name.sequence),
+            (self.daily, Name::day),
+            (self.weekly, Name::week),
+        ];
+        let mut kept = BTreeSet::new();
+        for (count, period) in rules {
+            let mut periods = BTreeSet::new();
+            let lasts = backups.iter().filter(|name| periods.insert(period(name)));
+            kept.extend(lasts.take(count));
+        }
+        kept
+    }
+}
+
+async fn decide(
+    repository: &Repository,
+    manifests: &Manifests,
+    scope: Scope<'_>,
+) -> Result<BTreeMap<Name, Verdict>> {
+    let initial = |contents: &Option<Contents>| match contents {
+        Some(_) => Verdict::Keep,
+        None => Verdict::KeepDamaged,
+    };
+    let verdicts = manifests
+        .iter()
+        .map(|(name, contents)| (name.clone(), initial(contents)));
+    let mut verdicts: BTreeMap<Name, Verdict> = verdicts.collect();
+    let (retention, only, verified) = match scope {
+        Scope::Expired(retention, cluster) => (Some(retention), cluster, None),
+        Scope::ReplacedBy(retention, name) => (Some(retention), Some(&*name.cluster), Some(name)),
+        Scope::Cluster(cluster) => (None, Some(cluster), None),
+    };
+    let names = manifests
+        .keys()
+        .filter(|name| only.is_none_or(|cluster| name.is_of(cluster)));
+    let clusters: BTreeSet<&str> = names.map(|name| &*name.cluster).collect();
+    ensure!(
+        only.is_none() || !clusters.is_empty(),
+        "this repository has no backup of that cluster; see `roost backup list`"
+    );
+    for cluster in clusters {
+        let newest_first = manifests.keys().rev();
+        let own: Vec<&Name> = newest_first
+            .clone()
+            .filter(|name| name.is_of(cluster))
+            .collect();
+        match retention {
+            Some(retention) if retention == Retention::default() => {}
+            Some(retention) => {
+                let at = first_intact(repository, manifests, &own, verified).await?;
+                let (damaged, rest) = own.split_at(at.unwrap_or(own.len()));
+                verdicts.extend(
+                    damaged
+                        .iter()
+                        .map(|&name| (name.clone(), Verdict::KeepDamaged)),
+                );
+                expire(retention, rest, &mut verdicts);
+            }
+            None => {
+                let newer: Vec<&Name> = newest_first.take_while(|name| *name > own[0]).collect();
+                ensure!(
+                    first_intact(repository, manifests, &newer, None)
+                        .await?
+                        .is_some(),
+                    "nothing is deleted, because no other cluster has a newer, intact backup"
+                );
+                verdicts.extend(own.into_iter().map(|name| (name.clone(), Verdict::Delete)));
+            }
+        }
+    }
+    Ok(verdicts)
+}
+
+/// Returns the files that no remaining backup needs, with their sizes. Returns `None` if the
+/// manifest of one is unreadable: another copy of the repository may still have it.
+async fn unused_files(
+    repository: &Repository,
+    manifests: &Manifests,
+    verdicts: &BTreeMap<Name, Verdict>,
+) -> Result<Option<BTreeMap<String, u64>>> {
+    let mut files = repository.list(FILES).await?;
+    for (name, contents) in manifests
+        .iter()
+        .filter(|(name, _)| verdicts[*name] != Verdict::Delete)
+    {
+        let Some(contents) = contents else {
+            return Ok(None);
+        };
+        for (object, _) in parts(name, contents) {
+            files.remove(&object);
+        }
+    }
+    Ok(Some(files))
+}
+
+/// Applies a retention to the backups of one cluster, newest first.
+fn expire(retention: Retention, backups: &[&Name], verdicts: &mut BTreeMap<Name, Verdict>) {
+    let readable = backups
+        .iter()
+        .copied()
+        .filter(|name| verdicts[*name] == Verdict::Keep);
+    let kept = retention.select(&readable.collect::<Vec<_>>());
+    for &name in backups {
+        let is_expired = match verdicts[name] {
+            Verdict::KeepDamaged => kept.first().is_some_and(|oldest| name < *oldest),
+            _ => !kept.contains(name),
+        };
+        if is_expired {
+            verdicts.insert(name.clone(), Verdict::Delete);
+        }
+    }
+}
+
+/// Returns the index of the first backup whose parts can all be read.
+async fn first_intact(
+    repository: &Repository,
+    manifests: &Manifests,
+    backups: &[&Name],
+    verified: Option<&Name>,
+) -> Result<Option<usize>> {
+    for (at, &name) in backups.iter().enumerate() {
+        let Some(contents) = &manifests[name] else {
+            continue;
+        };
+        if Some(name) == verified {
+            return Ok(Some(at));
+        }
+        let bytes = parts(name, contents).map(|(_, bytes)| bytes).sum();
+        repository.progress.start("verifying", Some(bytes));
+        let checks = parts(name, contents).map(|(object, bytes)| check(repository, object, bytes));
+        let checked = stream::iter(checks)
+            .buffered(PARTS_AT_ONCE)
+            .try_collect::<()>();
+        if unless_damaged(checked.await)?.is_some() {
+            return Ok(Some(at));
+        }
+    }
+    Ok(None)
+}
+
+/// Maps lasting damage to `None`. Any other error may pass, so nothing must be decided by it.
+pub(super) fn unless_damaged<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error) if error.is::<Damaged>() => Ok(None),
+        result => result.map(Some),
+    }
+}

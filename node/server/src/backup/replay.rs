@@ -1,0 +1,348 @@
+//! Reapplies changes of accounts that were made after a backup, so that a restore does not undo
+//! them.
+//!
+//! The input is the [audit log](roost_base::audit_log) of each node. An operator can add lines without
+//! `time` for what users have done themselves, with a phone number as `account`. Log positions, not
+//! clocks, decide whether the backup includes a change. Every line ends with a [`Verdict`].
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+
+use anyhow::{Context as _, Result, ensure};
+use roost_base::audit_log;
+use roost_base::audit_log::{Action, Line, Outcome, Position};
+use roost_base::auth::{ClusterSecret, Hash};
+use roost_base::types::{UserId, check_device_name};
+use roost_proto::storage::command::Command;
+use roost_proto::storage::service_change::Change;
+use roost_proto::storage::{
+    ChangeService, RemoveAccount, RemoveDevice, ServiceChange, SetBlocked, SetLock, Suspend,
+    Webhook,
+};
+use roost_state::shard::read::Reader;
+
+/// Number of accounts that are read at a time.
+const PAGE: usize = 1_024;
+
+/// The lines of several logs, and what has become of each.
+#[derive(Debug, Default)]
+pub struct Replay(Vec<Entry>);
+
+/// One line of a log.
+#[derive(Debug)]
+pub struct Entry {
+    /// The file, as the operator has named it.
+    pub file: String,
+    /// The number of the line, from 1.
+    pub number: usize,
+    /// The content of the line.
+    pub line: Line,
+    /// The result, once all shards are restored.
+    pub verdict: Verdict,
+}
+
+/// The result of replaying one line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[allow(missing_docs, reason = "`describe` explains each variant")]
+pub enum Verdict {
+    Replayed,
+    NotNeeded,
+    TokenRevoked,
+    WebhookRemoved,
+    DeviceLost,
+    NoAccount,
+    NoDevice,
+    Rejected,
+    UnknownOutcome,
+    OtherCluster,
+}
+
+impl Verdict {
+    /// Returns whether the operator has to look at the line.
+    #[must_use]
+    pub fn needs_attention(self) -> bool {
+        !matches!(self, Self::Replayed | Self::NotNeeded)
+    }
+
+    /// Returns whether the line has changed the restored state.
+    #[must_use]
+    pub fn is_applied(self) -> bool {
+        matches!(
+            self,
+            Self::Replayed | Self::TokenRevoked | Self::WebhookRemoved
+        )
+    }
+
+    /// Returns the explanation for the operator.
+    #[must_use]
+    pub fn describe(self) -> &'static str {
+        match self {
+            Self::Replayed => "replayed",
+            Self::NotNeeded => {
+                "skipped: already in the backup, a duplicate, or not a completed change of an account"
+            }
+            Self::TokenRevoked => {
+                "PARTLY replayed: the log has no tokens, so grant it again; an older token of this name is revoked"
+            }
+            Self::WebhookRemoved => {
+                "PARTLY replayed: the log has no URLs, so set the webhook again; it is off until then"
+            }
+            Self::DeviceLost => "NOT replayed: the log has no keys, so add the device again",
+            Self::NoAccount => "NOT replayed: the restored cluster has no such account",
+            Self::NoDevice => {
+                "NOT replayed: the account has no device of this name; it may have had another one"
+            }
+            Self::Rejected => "NOT replayed: the restored account rejects the change",
+            Self::UnknownOutcome => {
+                "NOT replayed: the log does not say whether it succeeded; repeat the command if you still want it"
+            }
+            Self::OtherCluster => {
+                "NOT replayed: it is from another cluster than the backup, and not known to be newer"
+            }
+        }
+    }
+}
+
+impl Replay {
+    /// Adds the lines of a file.
+    ///
+    /// # Errors
+    /// Names the first invalid line.
+    pub fn add(&mut self, file: &str, text: &str) -> Result<()> {
+        ensure!(!text.trim().is_empty(), "{file} is empty");
+        // Indexes of the requests that have no outcome yet.
+        let mut open: HashMap<(Action, String, String), Vec<usize>> = HashMap::new();
+        for (number, text) in (1..)
+            .zip(text.lines())
+            .filter(|(_, it)| !it.trim().is_empty())
+        {
+            let line = parse(text).with_context(|| format!("{file}, line {number}"))?;
+            let requests = open.entry((line.command, line.account.clone(), line.name.clone()));
+            let requests = requests.or_default();
+            if let Some(request) = line.outcome.as_ref().and_then(|_| requests.pop()) {
+                self.0[request].verdict = Verdict::NotNeeded;
+            }
+            let verdict = match &line.outcome {
+                _ if effect(&line, "", &ClusterSecret::default()).is_none() => Verdict::NotNeeded,
+                Some(Outcome::Rejected) => Verdict::NotNeeded,
+                None if !line.time.is_empty() => {
+                    requests.push(self.0.len());
+                    Verdict::UnknownOutcome
+                }
+                // Until a shard has the account.
+                Some(Outcome::Done(_)) | None => Verdict::NoAccount,
+            };
+            let file = file.to_owned();
+            self.0.push(Entry {
+                file,
+                number,
+                line,
+                verdict,
+            });
+        }
+        Ok(())
+    }
+
+    /// Returns all lines, in the order in which they were added.
+    #[must_use]
+    pub fn entries(&self) -> &[Entry] {
+        &self.0
+    }
+
+    /// Replays the lines for the accounts of one shard, whose backup ends at `end`. `apply` changes
+    /// the state that `shard` reads, and returns false if the command is rejected.
+    ///
+    /// Returns the applied lines in their order, with accounts named as in the audit log.
+    ///
+    /// # Errors
+    /// Errors of the store.
+    pub fn run(
+        &mut self,
+        shard: &Reader<'_>,
+        end: &Position,
+        secret: &ClusterSecret,
+        mut apply: impl FnMut(Command) -> Result<bool>,
+    ) -> Result<Vec<Line>> {
+        let mut due = self.due(end);
+        // Lines without a position come last.
+        due.sort_by_key(|entry| {
+            position(&entry.line).map_or((u64::MAX, 0), |at| (at.term, at.index))
+        });
+        let users = find_users(shard, secret, due.iter().map(|entry| &entry.line.account))?;
+        let mut applied = Vec::new();
+        for entry in due {
+            let user = users.get(&entry.line.account).map_or("", UserId::as_str);
+            let Some((command, verdict)) = effect(&entry.line, user, secret) else {
+                continue;
+            };
+            let Some(command) = command else {
+                entry.verdict = verdict;
+                continue;
+            };
+            // An earlier line may have erased the account.
+            let row = if user.is_empty() {
+                None
+            } else {
+                shard.user(user)?
+            };
+            let Some(row) = row.filter(|row| !row.removed) else {
+                continue;
+            };
+            let has_device = row
+                .devices
+                .iter()
+                .any(|device| device.name == entry.line.name);
+            entry.verdict = match entry.line.command {
+                Action::RemoveDevice if !has_device => Verdict::NoDevice,
+                _ if apply(command)? => verdict,
+                _ => Verdict::Rejected,
+            };
+            if entry.verdict.is_applied() {
+                let account = audit_log::name_of(secret, user);
+                applied.push(Line {
+                    account,
+                    ..entry.line.clone()
+                });
+            }
+        }
+        Ok(applied)
+    }
+
+    /// Returns the undecided lines that a shard's backup may lack, and decides those that it has.
+    fn due(&mut self, end: &Position) -> Vec<&mut Entry> {
+        let (mut due, mut seen) = (Vec::new(), HashSet::new());
+        for entry in self
+            .0
+            .iter_mut()
+            .filter(|it| it.verdict == Verdict::NoAccount)
+        {
+            let line = &entry.line;
+            let mut positions = line.replayed_at.iter().chain(position(line));
+            if positions.clone().any(|at| at.shard != end.shard) {
+                continue;
+            }
+            let is_older = |at: &&Position| (at.term, at.index) <= (end.term, end.index);
+            let is_included = positions
+                .clone()
+                .filter(is_older)
+                .any(|at| at.cluster == end.cluster);
+            // Logs overlap, and a restored cluster's log has copies.
+            let is_duplicate = position(line).is_some_and(|at| {
+                !seen.insert((
+                    at.clone(),
+                    line.command,
+                    line.account.clone(),
+                    line.name.clone(),
+                ))
+            });
+            if is_included || is_duplicate {
+                entry.verdict = Verdict::NotNeeded;
+            } else if positions.any(|at| is_older(&at)) {
+                entry.verdict = Verdict::OtherCluster;
+            } else {
+                due.push(entry);
+            }
+        }
+        due
+    }
+}
+
+fn position(line: &Line) -> Option<&Position> {
+    match &line.outcome {
+        Some(Outcome::Done(position)) => Some(position),
+        Some(Outcome::Rejected) | None => None,
+    }
+}
+
+/// Returns the accounts of a shard that these names stand for: user ids, or their hashes.
+fn find_users<'a>(
+    shard: &Reader<'_>,
+    secret: &ClusterSecret,
+    names: impl Iterator<Item = &'a String>,
+) -> Result<BTreeMap<String, UserId>> {
+    let wanted: BTreeSet<&String> = names.collect();
+    let (mut found, mut after) = (BTreeMap::new(), None);
+    while !wanted.is_empty() {
+        let page = shard.list_users(after.as_ref(), PAGE)?;
+        for (user, _) in &page {
+            let names = [user.to_string(), audit_log::name_of(secret, user.as_str())];
+            let names = names.into_iter().filter(|name| wanted.contains(name));
+            found.extend(names.map(|name| (name, user.clone())));
+        }
+        after = page.into_iter().last().map(|(user, _)| user);
+        if after.is_none() {
+            break;
+        }
+    }
+    Ok(found)
+}
+
+fn parse(text: &str) -> Result<Line> {
+    let line: Line = serde_json::from_str(text)
+        .context("correct the line, or delete it if a crash has cut it off")?;
+    let has_no_name = matches!(
+        line.command,
+        Action::RemoveAccount | Action::Suspend | Action::Resume | Action::Unlock
+    );
+    ensure!(
+        line.name.is_empty() || !has_no_name,
+        "this command applies to the whole account and takes no `name`; for one device, use remove-device"
+    );
+    if effect(&line, "", &ClusterSecret::default()).is_some() {
+        ensure!(
+            line.account.starts_with('#') || UserId::is_valid(&line.account),
+            "`account` is neither a phone number like +4915112345678 nor the name of a service"
+        );
+    }
+    if matches!(line.command, Action::RemoveDevice | Action::RevokeToken) {
+        check_device_name(&line.name)?;
+    }
+    ensure!(
+        line.command != Action::Block || UserId::is_valid(&line.name),
+        "`name` must be the blocked user"
+    );
+    Ok(line)
+}
+
+/// Returns the command that replays a line, if there is one, and the verdict if it succeeds.
+/// Returns `None` if the line does not change an account.
+///
+/// The log holds no secrets. A line that has replaced one withdraws the old secret instead.
+fn effect(line: &Line, user: &str, secret: &ClusterSecret) -> Option<(Option<Command>, Verdict)> {
+    let change_service = |change| {
+        let key_hash = Hash::of(&secret.service_key(user));
+        Command::ChangeService(ChangeService {
+            user: user.to_owned(),
+            key_hash: key_hash.as_bytes().to_vec().into(),
+            change: Some(ServiceChange {
+                change: Some(change),
+            }),
+        })
+    };
+    let (user, name) = (user.to_owned(), line.name.clone());
+    let remove_webhook = || change_service(Change::Webhook(Webhook::default()));
+    let command = match line.command {
+        Action::AddDevice => return Some((None, Verdict::DeviceLost)),
+        Action::RemoveDevice => Command::RemoveDevice(RemoveDevice { user, name, by_device: 0 }),
+        Action::RemoveAccount => Command::RemoveAccount(RemoveAccount { user, ..RemoveAccount::default() }),
+        Action::Suspend | Action::Resume => Command::Suspend(Suspend {
+            user,
+            suspended: line.command == Action::Suspend,
+        }),
+        Action::Unlock => Command::SetLock(SetLock { user, ..SetLock::default() }),
+        Action::Block => Command::SetBlocked(SetBlocked {
+            user,
+            by_device: 0,
+            peer: name,
+            blocked: true,
+        }),
+        Action::RevokeToken => change_service(Change::Revoke(name)),
+        Action::GrantToken => return Some((Some(change_service(Change::Revoke(name))), Verdict::TokenRevoked)),
+        Action::RemoveWebhook => remove_webhook(),
+        Action::SetWebhook => return Some((Some(remove_webhook()), Verdict::WebhookRemoved)),
+        // These only read.
+        Action::ExportAccount | Action::ListAccounts | Action::Backup | Action::Refused
+        // A restored cluster has new nodes and a new admin token, and raises its level by itself.
+        | Action::SetStanding | Action::RecoverShard | Action::PauseMoves | Action::ResumeMoves | Action::FinishUpgrade | Action::ChangeAdminToken => return None,
+    };
+    Some((Some(command), Verdict::Replayed))
+}

@@ -1,0 +1,321 @@
+//! The location of backups, and the names of their objects.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::{fs, io};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use bytes::Bytes;
+use futures::{Stream, TryStreamExt as _, stream};
+use object_store::buffered::{BufReader, BufWriter};
+use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::prefix::PrefixStore;
+use object_store::{ObjectStore, ObjectStoreExt as _};
+use prost::Message as _;
+use roost_cluster::blobs::BlobId;
+use roost_messaging::media::open_s3;
+use roost_proto::storage::{Contents, ListedFile};
+use tokio::io::AsyncWriteExt as _;
+
+use super::encryption::{Damaged, Key, Opener, Sealer};
+use super::{Name, Progress, lock};
+
+/// Objects are written and read in pieces of this size. S3 wants at least 5 MiB.
+const PIECE_BYTES: usize = 5 << 20;
+
+/// The manifest is written in frames of this size.
+const FRAME_BYTES: usize = 1 << 20;
+
+pub(super) const BACKUPS: &str = "backups";
+pub(super) const FILES: &str = "files";
+const CONTENTS: &str = "contents";
+const UNFINISHED: &str = "unfinished";
+const CONFIG: &str = "config";
+
+const NOT_A_REPOSITORY: &str = "is not a backup repository. Check the name, and that its disk is \
+                                mounted; `roost backup init` creates a new one";
+
+/// A directory or a path in an S3 bucket that holds backups, with their key.
+pub struct Repository {
+    pub(super) store: Arc<dyn ObjectStore>,
+    /// `None` for a bucket.
+    pub(super) directory: Option<PathBuf>,
+    key: Key,
+    /// The progress of the command that uses the repository.
+    pub progress: Arc<Progress>,
+}
+
+pub(super) fn shard_object(backup: &Name, shard: u32) -> String {
+    format!("{BACKUPS}/{backup}/shard-{shard}")
+}
+
+pub(super) fn contents_object(backup: &Name) -> String {
+    format!("{BACKUPS}/{backup}/{CONTENTS}")
+}
+
+pub(super) fn unfinished_object(backup: &Name) -> String {
+    format!("{BACKUPS}/{backup}/{UNFINISHED}")
+}
+
+pub(super) fn file_object(file: &ListedFile) -> String {
+    format!("{FILES}/{}/{}", file.shard, file.id)
+}
+
+/// Returns the backup to which an object below [`BACKUPS`] belongs.
+pub(super) fn backup_of(object: &str) -> Option<Name> {
+    Name::parse(object.strip_prefix(BACKUPS)?.split('/').nth(1)?)
+}
+
+/// Returns whether a backup can have written this object. Nothing else is ever deleted.
+fn is_own(object: &str) -> bool {
+    let is_number = |text: &str| text.parse::<u32>().is_ok();
+    match object.split('/').collect::<Vec<_>>()[..] {
+        [BACKUPS, name, part] => {
+            let is_part = [CONTENTS, UNFINISHED].contains(&part)
+                || part.strip_prefix("shard-").is_some_and(is_number);
+            is_part && Name::parse(name).is_some()
+        }
+        [FILES, shard, id] => is_number(shard) && BlobId::parse(id).is_some(),
+        _ => false,
+    }
+}
+
+/// Returns whether `location` is the URL of a bucket rather than a directory.
+fn is_bucket(location: &str) -> Result<bool> {
+    let has_scheme = location
+        .split('/')
+        .next()
+        .is_some_and(|first| first.contains(':'));
+    ensure!(
+        !has_scheme || location.starts_with("s3://"),
+        "{location} is neither a directory nor a URL like s3://bucket/path"
+    );
+    Ok(has_scheme)
+}
+
+impl Repository {
+    /// Creates a repository at a URL like `s3://bucket/path` ([`open_s3`]), or in a directory.
+    ///
+    /// # Errors
+    /// The location is a repository already, or cannot be written. A directory is created only if
+    /// its parent exists.
+    pub async fn init(location: &str, key: Key) -> Result<()> {
+        if !is_bucket(location)? && !std::path::Path::new(location).is_dir() {
+            let created = fs::DirBuilder::new().mode(0o700).create(location);
+            created.with_context(|| format!("cannot create the directory {location}"))?;
+        }
+        let repository = Self::connect(location, key)?;
+        let has_config = match repository.store.head(&CONFIG.into()).await {
+            Err(object_store::Error::NotFound { .. }) => false,
+            found => found.map(|_| true)?,
+        };
+        ensure!(
+            !has_config && repository.list(BACKUPS).await?.is_empty(),
+            "{location} is a repository already"
+        );
+        if let Some(directory) = &repository.directory {
+            lock::open_file(directory).with_context(|| format!("cannot write to {location}"))?;
+        }
+        repository.write_config().await
+    }
+
+    /// Opens a repository that [`init`](Self::init) has created. Writes nothing.
+    ///
+    /// # Errors
+    /// The location is no repository or cannot be read, or `key` is not its key.
+    pub async fn open(location: &str, key: Key) -> Result<Self> {
+        let exists = is_bucket(location)? || std::path::Path::new(location).try_exists()?;
+        ensure!(exists, "{location} {NOT_A_REPOSITORY}");
+        let repository = Self::connect(location, key)?;
+        let damage = match repository.read_whole(CONFIG).await {
+            Ok(_) => return Ok(repository),
+            Err(error) => error.downcast::<Damaged>()?,
+        };
+        // Any manifest proves the key as well, so that the loss of one object loses no backup.
+        let backups = repository.backups().await?;
+        for name in backups.iter().rev() {
+            if repository.contents(name).await.is_ok() {
+                return Ok(repository);
+            }
+        }
+        if damage == Damaged::Missing && backups.is_empty() {
+            bail!("{location} {NOT_A_REPOSITORY}");
+        }
+        bail!("{location} does not open with this key; a new key needs a new repository")
+    }
+
+    fn connect(location: &str, key: Key) -> Result<Self> {
+        if is_bucket(location)? {
+            let (store, prefix) = open_s3(location)?;
+            return Ok(Self::new(Arc::new(PrefixStore::new(store, prefix)), key));
+        }
+        let directory = LocalFileSystem::new_with_prefix(location)?;
+        let directory = directory.with_fsync(true).with_automatic_cleanup(true);
+        Ok(Self {
+            directory: Some(location.into()),
+            ..Self::new(Arc::new(directory), key)
+        })
+    }
+
+    pub(super) fn new(store: Arc<dyn ObjectStore>, key: Key) -> Self {
+        Self {
+            store,
+            key,
+            directory: None,
+            progress: Arc::default(),
+        }
+    }
+
+    /// Returns the backups that were completed, oldest first. Their manifests may be lost since.
+    ///
+    /// # Errors
+    /// The repository cannot be read.
+    pub async fn backups(&self) -> Result<Vec<Name>> {
+        let objects = self.list(BACKUPS).await?;
+        let mut names: BTreeSet<Name> = objects.keys().filter_map(|it| backup_of(it)).collect();
+        names.retain(|name| {
+            objects.contains_key(&contents_object(name))
+                || !objects.contains_key(&unfinished_object(name))
+        });
+        Ok(names.into_iter().collect())
+    }
+
+    /// Returns the manifest of a backup.
+    ///
+    /// # Errors
+    /// The manifest is missing or damaged, or the repository cannot be read.
+    pub async fn contents(&self, backup: &Name) -> Result<Contents> {
+        let object = contents_object(backup);
+        let read = async { anyhow::Ok(Contents::decode(&self.read_whole(&object).await?[..])?) };
+        read.await.with_context(|| object.clone())
+    }
+
+    pub(super) async fn write_contents(&self, backup: &Name, contents: &Contents) -> Result<()> {
+        let bytes = contents.encode_to_vec();
+        let frames = bytes
+            .chunks(FRAME_BYTES)
+            .map(|it| Ok(Bytes::copy_from_slice(it)));
+        self.write(&contents_object(backup), stream::iter(frames))
+            .await?;
+        Ok(())
+    }
+
+    /// Marks a backup as unfinished. This precedes all its other objects.
+    pub(super) async fn begin(&self, backup: &Name) -> Result<()> {
+        let object = unfinished_object(backup);
+        let written = self
+            .store
+            .put(&object.as_str().into(), Bytes::new().into())
+            .await;
+        written
+            .map(drop)
+            .with_context(|| format!("cannot write {object}"))
+    }
+
+    /// Writes `config` again if it is missing or damaged.
+    pub(super) async fn repair_config(&self) -> Result<()> {
+        match self.read_whole(CONFIG).await {
+            Err(error) if error.is::<Damaged>() => self.write_config().await,
+            read => read.map(drop),
+        }
+    }
+
+    async fn write_config(&self) -> Result<()> {
+        self.write(CONFIG, stream::empty()).await.map(drop)
+    }
+
+    /// Returns the objects of backups below [`BACKUPS`] or [`FILES`], with their sizes in bytes.
+    pub(super) async fn list(&self, directory: &str) -> Result<BTreeMap<String, u64>> {
+        let objects = self.store.list(Some(&Path::from(directory)));
+        let names = objects
+            .map_ok(|object| (object.location.to_string(), object.size))
+            .try_filter(|(object, _)| std::future::ready(is_own(object)))
+            .try_collect();
+        names.await.context("cannot list the backups")
+    }
+
+    /// Writes a sealed object, completely or not at all. Returns the bytes of its frames.
+    pub(super) async fn write(
+        &self,
+        object: &str,
+        frames: impl Stream<Item = Result<Bytes>>,
+    ) -> Result<u64> {
+        let writer = BufWriter::with_capacity(Arc::clone(&self.store), object.into(), PIECE_BYTES);
+        let mut writer = writer.with_max_concurrency(1);
+        let failed = || format!("cannot write {object}");
+        let (mut frames, mut bytes) = (std::pin::pin!(frames), 0);
+        let written = async {
+            let (mut sealer, header) = Sealer::new(&self.key, object);
+            writer.put(header).await.with_context(failed)?;
+            while let Some(frame) = frames.try_next().await? {
+                ensure!(!frame.is_empty(), "a chunk is empty");
+                bytes += frame.len() as u64;
+                self.progress.add(frame.len());
+                writer
+                    .put(sealer.seal(&frame)?)
+                    .await
+                    .with_context(failed)?;
+            }
+            writer.put(sealer.seal(&[])?).await.with_context(failed)
+        };
+        if let Err(error) = written.await {
+            // The first error says more. A bucket can be told to delete unfinished uploads by
+            // itself.
+            drop(writer.abort().await);
+            return Err(error);
+        }
+        writer.shutdown().await.with_context(failed)?;
+        Ok(bytes)
+    }
+
+    pub(super) async fn read(&self, object: &str) -> Result<Opener<BufReader>> {
+        let found = match self.store.head(&object.into()).await {
+            Err(object_store::Error::NotFound { .. }) => bail!(Damaged::Missing),
+            found => found?,
+        };
+        let reader = BufReader::with_capacity(Arc::clone(&self.store), &found, PIECE_BYTES);
+        Opener::new(&self.key, object, reader).await
+    }
+
+    async fn read_whole(&self, object: &str) -> Result<Vec<u8>> {
+        let (mut frames, mut bytes) = (self.read(object).await?, Vec::new());
+        while let Some(frame) = frames.next().await? {
+            bytes.extend_from_slice(&frame);
+        }
+        Ok(bytes)
+    }
+
+    /// Returns the half-written objects that killed commands have left in a directory, with their
+    /// sizes in bytes. They have names like `OBJECT#1`, which no listing shows.
+    pub(super) fn temporary_files(&self) -> io::Result<Vec<(PathBuf, u64)>> {
+        let Some(root) = &self.directory else {
+            return Ok(Vec::new());
+        };
+        // Errors of `read_dir` are ignored: the directory does not exist yet, or another user owns
+        // it.
+        let entries = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten();
+        let directories = [BACKUPS, FILES]
+            .into_iter()
+            .flat_map(|top| entries(root.join(top)));
+        let files = directories.flat_map(|directory| entries(directory.path()));
+        let is_temporary = |path: &std::path::Path| {
+            let name = path.strip_prefix(root).ok().and_then(|name| name.to_str());
+            name.and_then(|name| name.rsplit_once('#'))
+                .is_some_and(|(object, _)| is_own(object))
+        };
+        files
+            .filter(|file| is_temporary(&file.path()))
+            .map(|file| Ok((file.path(), file.metadata()?.len())))
+            .collect()
+    }
+
+    pub(super) async fn delete(&self, object: &str) -> Result<()> {
+        match self.store.delete(&object.into()).await {
+            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+            Err(error) => Err(error).with_context(|| format!("cannot delete {object}")),
+        }
+    }
+}

@@ -1,0 +1,306 @@
+//! Repositories in memory and in directories. Real clusters are backed up and restored in
+//! `chaos-tests/tests/process/backups.rs`.
+
+#![allow(clippy::unwrap_used)]
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::stream;
+use object_store::ObjectStoreExt as _;
+use object_store::memory::InMemory;
+use roost_base::config::Token;
+use roost_proto::storage::{Contents, ListedFile};
+use tokio::time::{sleep, timeout};
+
+use super::repository::{BACKUPS, FILES, contents_object, file_object, shard_object};
+use super::*;
+
+const DAY_MS: u64 = 86_400_000;
+/// A Monday.
+const MONDAY: u64 = 20_003;
+const REAL: &str = "11111111-real";
+const COPY: &str = "22222222-copy";
+
+fn key() -> Key {
+    Key::parse(Token::draw().reveal()).unwrap()
+}
+
+fn repository() -> Repository {
+    Repository::new(Arc::new(InMemory::new()), key())
+}
+
+fn keep(last: usize, daily: usize, weekly: usize) -> Scope<'static> {
+    Scope::Expired(
+        Retention {
+            last,
+            daily,
+            weekly,
+        },
+        None,
+    )
+}
+
+async fn put(repository: &Repository, object: &str) -> u64 {
+    let frames = stream::iter([Ok(Bytes::from_static(b"bytes"))]);
+    repository.write(object, frames).await.unwrap()
+}
+
+async fn damage(repository: &Repository, object: &str) {
+    let bytes = Bytes::from_static(b"damaged").into();
+    repository.store.put(&object.into(), bytes).await.unwrap();
+}
+
+fn file(id: &str) -> ListedFile {
+    ListedFile {
+        id: format!("{id:0>32}"),
+        size: 5,
+        ..ListedFile::default()
+    }
+}
+
+/// Writes the next backup, of one shard and these files.
+async fn backup(repository: &Repository, cluster: &str, day: u64, files: &[&str]) -> Name {
+    let sequence = repository
+        .backups()
+        .await
+        .unwrap()
+        .pop()
+        .map_or(1, |last| last.sequence + 1);
+    let name = Name::new(sequence, day * DAY_MS, cluster);
+    let contents = Contents {
+        shard_bytes: vec![put(repository, &shard_object(&name, 0)).await],
+        files: files.iter().map(|id| file(id)).collect(),
+        ..Contents::default()
+    };
+    for file in &contents.files {
+        put(repository, &file_object(file)).await;
+    }
+    repository.write_contents(&name, &contents).await.unwrap();
+    name
+}
+
+/// Returns the numbers of the backups that are left.
+async fn prune(repository: &Repository, scope: Scope<'_>) -> Vec<u64> {
+    let pruned = repository.locked(async |lock| {
+        Plan::new(repository, scope)
+            .await?
+            .execute(repository, lock)
+            .await
+    });
+    pruned.await.unwrap();
+    let left = repository.backups().await.unwrap();
+    left.iter().map(|name| name.sequence).collect()
+}
+
+async fn files(repository: &Repository) -> Vec<String> {
+    let files = repository.list(FILES).await.unwrap().into_keys();
+    files
+        .map(|file| file.replace("files/", "").replace(['0', '/'], ""))
+        .collect()
+}
+
+#[tokio::test]
+async fn a_prune_deletes_expired_and_incomplete_backups_with_the_files_that_only_they_need() {
+    let repository = repository();
+    backup(&repository, REAL, 1, &["a", "b"]).await;
+    backup(&repository, REAL, 2, &["b"]).await;
+    backup(&repository, REAL, 3, &["d"]).await;
+    let failed = backup(&repository, REAL, 4, &["c"]).await;
+    repository.begin(&failed).await.unwrap();
+    repository.delete(&contents_object(&failed)).await.unwrap();
+
+    let plan = Plan::new(&repository, keep(2, 0, 0)).await.unwrap();
+    assert_eq!(
+        (plan.backups[&failed], plan.files),
+        (Verdict::DeleteIncomplete, 2)
+    );
+    assert_eq!(files(&repository).await.len(), 4, "a plan deletes nothing");
+    assert_eq!(prune(&repository, keep(0, 0, 0)).await, [1, 2, 3]);
+    assert_eq!(prune(&repository, keep(2, 0, 0)).await, [2, 3]);
+    assert_eq!(repository.list(BACKUPS).await.unwrap().len(), 4);
+    assert_eq!(files(&repository).await, ["b", "d"]);
+}
+
+#[tokio::test]
+async fn retention_counts_days_and_weeks_so_that_retries_push_nothing_out() {
+    let repository = repository();
+    for day in (MONDAY..MONDAY + 16).chain([MONDAY + 15; 7]) {
+        backup(&repository, REAL, day, &[]).await;
+    }
+    // The last backups of two Sundays, of Monday and of Tuesday.
+    assert_eq!(prune(&repository, keep(0, 2, 3)).await, [7, 14, 15, 23]);
+}
+
+#[tokio::test]
+async fn a_backup_with_a_wrong_date_neither_hides_nor_outlives_later_ones() {
+    let repository = repository();
+    for day in [100, 9_000, 101, 102] {
+        backup(&repository, REAL, day, &[]).await;
+    }
+    assert_eq!(repository.select(None, None).await.unwrap()[0].sequence, 4);
+    assert_eq!(prune(&repository, keep(0, 2, 0)).await, [3, 4]);
+}
+
+#[tokio::test]
+async fn a_damaged_backup_replaces_no_intact_one_and_expires_in_its_turn() {
+    for part in 0..3 {
+        let repository = repository();
+        backup(&repository, REAL, 1, &[]).await;
+        backup(&repository, REAL, 2, &["a"]).await;
+        let name = backup(&repository, REAL, 3, &["b"]).await;
+        let objects = [
+            contents_object(&name),
+            shard_object(&name, 0),
+            file_object(&file("b")),
+        ];
+        damage(&repository, &objects[part]).await;
+        assert_eq!(prune(&repository, keep(1, 0, 0)).await, [2, 3]);
+        assert!(files(&repository).await.contains(&"a".to_owned()));
+        backup(&repository, REAL, 4, &[]).await;
+        assert_eq!(prune(&repository, keep(1, 0, 0)).await, [4]);
+    }
+}
+
+#[tokio::test]
+async fn without_an_intact_backup_none_is_deleted() {
+    let repository = repository();
+    for day in 1..=3 {
+        let name = backup(&repository, REAL, day, &["a"]).await;
+        damage(&repository, &shard_object(&name, 0)).await;
+    }
+    assert_eq!(prune(&repository, keep(1, 0, 0)).await, [1, 2, 3]);
+}
+
+#[tokio::test]
+async fn a_half_copied_repository_loses_nothing_and_hides_no_backup() {
+    let repository = repository();
+    put(&repository, &file_object(&file("c"))).await;
+    prune(&repository, keep(1, 0, 0)).await;
+    backup(&repository, REAL, 1, &["a"]).await;
+    let newest = backup(&repository, REAL, 2, &["b"]).await;
+    repository.delete(&contents_object(&newest)).await.unwrap();
+    assert_eq!(prune(&repository, keep(1, 0, 0)).await, [1, 2]);
+    assert_eq!(files(&repository).await, ["a", "b", "c"]);
+    assert_eq!(repository.select(None, None).await.unwrap(), [newest]);
+}
+
+#[tokio::test]
+async fn a_cluster_expires_only_its_own_backups() {
+    let repository = repository();
+    backup(&repository, REAL, 1, &["a"]).await;
+    backup(&repository, REAL, 2, &["b"]).await;
+    backup(&repository, COPY, 3, &[]).await;
+    let newest = backup(&repository, COPY, 4, &[]).await;
+    let retention = Retention {
+        last: 1,
+        ..Retention::default()
+    };
+    assert_eq!(
+        prune(&repository, Scope::ReplacedBy(retention, &newest)).await,
+        [1, 2, 4]
+    );
+    assert_eq!(files(&repository).await, ["a", "b"]);
+    assert_eq!(repository.select(None, None).await.unwrap().len(), 2);
+
+    assert!(Plan::new(&repository, Scope::Cluster(COPY)).await.is_err());
+    backup(&repository, REAL, 5, &[]).await;
+    assert_eq!(prune(&repository, Scope::Cluster(COPY)).await, [1, 2, 5]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_excludes_others_until_it_is_released_or_stale() {
+    let (repository, holders) = (repository(), Cell::new(0));
+    let hold = async |lock: &Lock| {
+        assert_eq!(holders.replace(1), 0);
+        sleep(Duration::from_secs(200)).await;
+        holders.set(0);
+        lock.check()
+    };
+    let (first, second) = tokio::join!(repository.locked(hold), repository.locked(hold));
+    first.and(second).unwrap();
+
+    let killed = timeout(Duration::from_secs(1), repository.locked(hold)).await;
+    assert!(killed.is_err());
+    holders.set(0);
+    repository.locked(hold).await.unwrap();
+}
+
+#[tokio::test]
+async fn only_init_creates_a_repository_and_a_lost_config_loses_no_backup() {
+    let (parent, key) = (tempfile::tempdir().unwrap(), key());
+    let path = |name: &str| parent.path().join(name).display().to_string();
+    for location in [path("typo"), path(""), "s3:/bucket/path".to_owned()] {
+        assert!(
+            Repository::open(&location, key.clone()).await.is_err(),
+            "{location}"
+        );
+    }
+    for location in [path("unmounted/backups"), "s3:/bucket/path".to_owned()] {
+        assert!(
+            Repository::init(&location, key.clone()).await.is_err(),
+            "{location}"
+        );
+    }
+    assert_eq!(parent.path().read_dir().unwrap().count(), 0);
+
+    let location = path("backups");
+    Repository::init(&location, key.clone()).await.unwrap();
+    let repository = Repository::open(&location, key.clone()).await.unwrap();
+    backup(&repository, REAL, 1, &[]).await;
+    for _ in 0..2 {
+        assert!(Repository::open(&location, self::key()).await.is_err());
+        assert!(Repository::init(&location, self::key()).await.is_err());
+        repository.delete("config").await.unwrap();
+        assert!(Repository::open(&location, key.clone()).await.is_ok());
+    }
+}
+
+#[tokio::test]
+async fn in_a_shared_directory_only_parts_of_backups_are_deleted() {
+    let (directory, key) = (tempfile::tempdir().unwrap(), key());
+    let location = directory.path().to_str().unwrap();
+    Repository::init(location, key.clone()).await.unwrap();
+    let repository = Repository::open(location, key).await.unwrap();
+    let temporary = format!("files/0/{:0>32}#1", "a");
+    let names = [
+        "files/photos/a.jpg",
+        "files/0/b#1",
+        "backups/1960-db.sql",
+        "backups/1960/contents",
+        &temporary,
+    ];
+    for name in names {
+        let path = directory.path().join(name);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::File::create(path).unwrap();
+    }
+    backup(&repository, REAL, 1, &[]).await;
+    prune(&repository, keep(1, 0, 0)).await;
+    for name in names {
+        assert_eq!(
+            directory.path().join(name).exists(),
+            name != temporary,
+            "{name}"
+        );
+    }
+}
+
+#[test]
+fn a_replay_file_with_a_misspelled_line_is_rejected() {
+    for wrong in [
+        r#"{"command":"remove-acount","account":"+4915100000001"}"#,
+        r#"{"command":"remove-account"}"#,
+        r#"{"command":"remove-account","account":"+4915100000001","name":"tablet"}"#,
+        "",
+        r#"{"command":"remove-device","account":"+4915100000001"}"#,
+        r#"{"command":"block","account":"+4915100000001","peer":"+4915100000002"}"#,
+    ] {
+        assert!(
+            replay::Replay::default().add("list", wrong).is_err(),
+            "{wrong}"
+        );
+    }
+}

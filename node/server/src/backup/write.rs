@@ -1,0 +1,420 @@
+//! Copies a running cluster into a repository: first the frozen states, then the files, and last
+//! the manifest. Every part is read back from the repository before the manifest names it.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use prost::Message as _;
+use ring::digest::{Context, SHA256};
+use roost_admin_client::{Admin, AdminError, BackupChunks};
+use roost_base::auth::ClusterSecret;
+use roost_base::types::ReplicaId;
+use roost_client::Code;
+use roost_cluster::raft::ExportedRows;
+use roost_proto::admin::read_backup_request::Part;
+use roost_proto::admin::{Cut, FrozenShard, OwnedFile};
+use roost_proto::storage::{Contents, FileCopy, ListedFile, Media};
+use roost_state::storage::keys::{Home, Key};
+use roost_state::storage::{Column, keys};
+use tokio::time::{Instant, sleep};
+
+use super::prune::unless_damaged;
+use super::read::{check, parts};
+use super::repository::{BACKUPS, FILES, Repository, file_object, shard_object, unfinished_object};
+use super::{Lock, Name, PARTS_AT_ONCE, Plan};
+
+/// Number of attempts for the states, each with a new cut, and for each file.
+const TRIES: u32 = 5;
+
+/// Further attempts follow for this long while the cluster is unavailable, for example because the
+/// node that serves the command restarts.
+const OUTAGE_MAX: Duration = Duration::from_secs(120);
+
+/// Pause after a failed attempt, so that shards can elect leaders.
+const PAUSE: Duration = Duration::from_secs(2);
+
+/// After this many files that the cluster cannot read, others get one attempt. After this many in
+/// its bucket, the others there get none.
+const MISSING_MAX: usize = 16;
+
+/// A backup that can be restored.
+pub struct Written {
+    /// Its name in the repository.
+    pub name: Name,
+    /// Its manifest.
+    pub contents: Contents,
+    /// Size of the files that the repository lacked or had damaged, in bytes.
+    pub new_file_bytes: u64,
+    /// Number of files that the cluster could not read, and that its last backup does not lack.
+    pub newly_missing: usize,
+}
+
+/// A part whose stream has ended early or has wrong bytes.
+#[derive(Debug, thiserror::Error)]
+#[error("the cluster has sent it incompletely")]
+struct Incomplete;
+
+/// One run of [`write`].
+struct Writer<'a> {
+    admin: &'a Admin,
+    repository: &'a Repository,
+    warn: &'a dyn Fn(&anyhow::Error),
+}
+
+/// Makes a backup. The first one in a repository reads the cluster's secret from `secret_file`.
+/// `warn` is called with each error that is followed by another attempt.
+///
+/// # Errors
+/// The repository has backups of an unrelated cluster, or cannot be written. The cluster stays
+/// unavailable ([`AdminError`]).
+pub async fn write(
+    admin: &Admin,
+    repository: &Repository,
+    lock: &Lock,
+    secret_file: &Path,
+    warn: &dyn Fn(&anyhow::Error),
+) -> Result<Written> {
+    let cluster_id = admin.status().await?.cluster_id;
+    Plan::for_failed_runs(repository)
+        .await?
+        .execute(repository, lock)
+        .await?;
+    repository.repair_config().await?;
+    let writer = Writer {
+        admin,
+        repository,
+        warn,
+    };
+    let written = writer.write(&cluster_id, secret_file).await;
+    if written.is_err() {
+        // This frees space in a full repository. If it fails too, the next command does it.
+        let clean = async {
+            Plan::for_failed_runs(repository)
+                .await?
+                .execute(repository, lock)
+                .await
+        };
+        drop(clean.await);
+    }
+    written
+}
+
+impl Writer<'_> {
+    async fn write(&self, cluster_id: &str, secret_file: &Path) -> Result<Written> {
+        let repository = self.repository;
+        let earlier = repository.backups().await?;
+        let sequence = earlier
+            .last()
+            .map_or(1, |last| last.sequence.saturating_add(1));
+        let (last, mismatch) = match last_contents(repository, earlier, cluster_id).await? {
+            Some(last) => (
+                last,
+                "this repository has the backups of an unrelated cluster; restore one of them, or \
+                 create another repository",
+            ),
+            None => (
+                before_first(secret_file)?,
+                "the file beside the admin token has the secret of another cluster",
+            ),
+        };
+        let states = async || {
+            repository.progress.start("copying shards", None);
+            let cut = self.admin.begin_backup().await?;
+            ensure!(
+                cut.fingerprint == ClusterSecret::new(&last.secret).fingerprint(),
+                mismatch
+            );
+            let name = Name::new(sequence, cut.time_ms, &cut.cluster_id);
+            repository.begin(&name).await?;
+            Ok((self.copy_states(&name, cut).await?, name))
+        };
+        let (mut contents, name) = self.retried(TRIES, states).await?;
+        contents.secret = last.secret.clone();
+        self.check_states(&name, &contents).await?;
+        let new_file_bytes = self.copy_files(&mut contents.files, &last).await?;
+        check_is_there(repository, &name, &contents).await?;
+        repository.write_contents(&name, &contents).await?;
+        repository.contents(&name).await?;
+        repository.delete(&unfinished_object(&name)).await?;
+        Ok(Written {
+            newly_missing: missing(&contents).difference(&missing(&last)).count(),
+            name,
+            contents,
+            new_file_bytes,
+        })
+    }
+
+    /// Repeats `work` up to `tries` times if a part is unreadable, and for [`OUTAGE_MAX`] if the
+    /// cluster is unavailable.
+    async fn retried<T>(&self, tries: u32, work: impl AsyncFn() -> Result<T>) -> Result<T> {
+        let (mut unreadable, mut unavailable, mut outage_began) = (0, 0, None);
+        loop {
+            let error = match work().await {
+                Ok(done) => return Ok(done),
+                Err(error) => error,
+            };
+            let may_retry = if matches!(error.downcast_ref(), Some(AdminError::Unavailable(_))) {
+                unavailable += 1;
+                let began = outage_began.get_or_insert_with(Instant::now);
+                unavailable < TRIES || began.elapsed() < OUTAGE_MAX
+            } else {
+                unreadable += 1;
+                is_unreadable(&error) && unreadable < tries
+            };
+            if !may_retry {
+                return Err(error);
+            }
+            (self.warn)(&error);
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Copies the states of a cut. The manifest names the files that they need.
+    async fn copy_states(&self, name: &Name, cut: Cut) -> Result<Contents> {
+        let (files, shards) = (RefCell::new(Vec::new()), 0..cut.nodes.len() as u32);
+        let copies = shards
+            .clone()
+            .map(|shard| self.copy_state(name, &cut, shard, &files));
+        let shard_bytes = stream::iter(copies)
+            .buffered(PARTS_AT_ONCE)
+            .try_collect()
+            .await;
+        if shard_bytes.is_err() {
+            for shard in shards {
+                self.repository.delete(&shard_object(name, shard)).await?;
+            }
+            self.repository.delete(&unfinished_object(name)).await?;
+        }
+        Ok(Contents {
+            shard_bytes: shard_bytes?,
+            files: files.into_inner(),
+            time_ms: cut.time_ms,
+            cluster_id: cut.cluster_id,
+            secret: Bytes::new(),
+            active_level: cut.active_level,
+            restorations: cut.restorations,
+            replication_factor: cut.replication_factor,
+        })
+    }
+
+    async fn copy_state(
+        &self,
+        name: &Name,
+        cut: &Cut,
+        shard: u32,
+        files: &RefCell<Vec<ListedFile>>,
+    ) -> Result<u64> {
+        let part = Part::Shard(FrozenShard {
+            cut: cut.id,
+            shard,
+            node: cut.nodes[shard as usize].clone(),
+        });
+        let mut is_complete = false;
+        let chunks = checked(self.admin.read_backup(part).await?, |chunk| {
+            let Some(chunk) = chunk else {
+                return Ok(is_complete.then_some(()).ok_or(Incomplete)?);
+            };
+            let chunk = ExportedRows::of(chunk.clone())?;
+            is_complete = chunk.is_last;
+            list_files(shard, chunk, &mut files.borrow_mut())
+        });
+        self.repository
+            .write(&shard_object(name, shard), chunks)
+            .await
+    }
+
+    async fn check_states(&self, name: &Name, contents: &Contents) -> Result<()> {
+        let bytes = contents.shard_bytes.iter().sum();
+        self.repository
+            .progress
+            .start("verifying shards", Some(bytes));
+        let states = parts(name, contents).take(contents.shard_bytes.len());
+        let checks = states.map(|(object, bytes)| check(self.repository, object, bytes));
+        stream::iter(checks)
+            .buffered(PARTS_AT_ONCE)
+            .try_collect()
+            .await
+    }
+
+    /// Copies the files that the repository lacks or has damaged, and returns their size in bytes.
+    /// Marks the files that cannot be copied.
+    async fn copy_files(&self, files: &mut [ListedFile], last: &Contents) -> Result<u64> {
+        let repository = self.repository;
+        let (there, lost) = (repository.list(FILES).await?, missing(last));
+        // A new file is written and then read.
+        let passes = |file: &ListedFile| 2 - u64::from(there.contains_key(&file_object(file)));
+        let total = files.iter().map(|file| file.size * passes(file)).sum();
+        repository
+            .progress
+            .start("copying and verifying files", Some(total));
+        // Files that are lost for good must not keep others out.
+        files.sort_by_cached_key(|file| lost.contains(&file_object(file)));
+        let (bytes, missing, missing_in_bucket) = (Cell::new(0), Cell::new(0), Cell::new(0));
+        let copies = files.iter_mut().map(async |file| {
+            let object = file_object(file);
+            if there.contains_key(&object)
+                && unless_damaged(check(repository, object.clone(), file.size).await)?.is_some()
+            {
+                return Ok(());
+            }
+            let is_likely_lost = lost.contains(&object) || missing.get() >= MISSING_MAX;
+            let tries = if is_likely_lost { 1 } else { TRIES };
+            let copy = if file.is_in_bucket && missing_in_bucket.get() >= MISSING_MAX {
+                FileCopy::Missing
+            } else {
+                classify(self.retried(tries, || self.copy_file(file)).await)?
+            };
+            match copy {
+                FileCopy::Stored => bytes.update(|bytes| bytes + file.size),
+                FileCopy::Missing => {
+                    missing.update(|files| files + 1);
+                    missing_in_bucket.update(|files| files + usize::from(file.is_in_bucket));
+                }
+                FileCopy::Released => {}
+            }
+            file.set_copy(copy);
+            anyhow::Ok(())
+        });
+        let () = stream::iter(copies)
+            .buffer_unordered(PARTS_AT_ONCE)
+            .try_collect()
+            .await?;
+        Ok(bytes.get())
+    }
+
+    async fn copy_file(&self, file: &ListedFile) -> Result<()> {
+        let part = Part::File(OwnedFile {
+            owner: file.owner.clone(),
+            id: file.id.clone(),
+        });
+        let mut digest = Context::new(&SHA256);
+        let blocks = checked(self.admin.read_backup(part).await?, |block| {
+            match block {
+                Some(block) => digest.update(block),
+                None => ensure!(digest.clone().finish().as_ref() == file.digest, Incomplete),
+            }
+            Ok(())
+        });
+        self.repository.write(&file_object(file), blocks).await?;
+        check(self.repository, file_object(file), file.size).await
+    }
+}
+
+/// Returns the newest intact manifest, preferably of this cluster.
+async fn last_contents(
+    repository: &Repository,
+    mut backups: Vec<Name>,
+    cluster_id: &str,
+) -> Result<Option<Contents>> {
+    backups.sort_by_key(|name| name.is_of(cluster_id));
+    for name in backups.iter().rev() {
+        if let Some(contents) = unless_damaged(repository.contents(name).await)? {
+            return Ok(Some(contents));
+        }
+    }
+    Ok(None)
+}
+
+fn before_first(secret_file: &Path) -> Result<Contents> {
+    let secret = std::fs::read(secret_file).with_context(|| {
+        let file = secret_file.display();
+        format!(
+            "the first backup in a repository needs {file}, which is in each node's data directory"
+        )
+    })?;
+    Ok(Contents {
+        secret: secret.into(),
+        ..Contents::default()
+    })
+}
+
+/// Returns the objects of the files that the cluster could not read for this backup.
+fn missing(contents: &Contents) -> BTreeSet<String> {
+    let files = contents.files.iter();
+    files
+        .filter(|file| file.copy() == FileCopy::Missing)
+        .map(file_object)
+        .collect()
+}
+
+/// Returns whether a node has answered, but could not deliver the part.
+fn is_unreadable(error: &anyhow::Error) -> bool {
+    error.is::<Incomplete>() || refusal_code(error) == Some(Code::NotDelivered)
+}
+
+fn refusal_code(error: &anyhow::Error) -> Option<Code> {
+    match error.downcast_ref() {
+        Some(AdminError::Refused(refusal)) => Some(refusal.code),
+        _ => None,
+    }
+}
+
+/// Returns the state of a file in the backup after its last attempt. An unavailable cluster says
+/// nothing about the file, so it fails the backup.
+fn classify(copied: Result<()>) -> Result<FileCopy> {
+    match copied {
+        Ok(()) => Ok(FileCopy::Stored),
+        Err(error) if refusal_code(&error) == Some(Code::NotFound) => Ok(FileCopy::Released),
+        Err(error) if is_unreadable(&error) => Ok(FileCopy::Missing),
+        Err(error) => Err(error),
+    }
+}
+
+/// Shows each chunk to `check`, and at the end none.
+fn checked(
+    chunks: BackupChunks,
+    check: impl FnMut(Option<&Bytes>) -> Result<()>,
+) -> impl Stream<Item = Result<Bytes>> {
+    stream::try_unfold((chunks, check), async |(mut chunks, mut check)| {
+        let chunk = chunks.next().await?;
+        check(chunk.as_ref())?;
+        Ok(chunk.map(|chunk| (chunk, (chunks, check))))
+    })
+}
+
+/// Adds the whole files among these rows to the list. Unfinished uploads begin again after a restoration.
+fn list_files(shard: u32, chunk: ExportedRows, files: &mut Vec<ListedFile>) -> Result<()> {
+    /// Any will do: it only completes the keys.
+    const HOME: Home = Home {
+        replica: ReplicaId(0),
+        generation: 0,
+    };
+    let (prefix, first) = (keys::home_range(HOME).start, keys::media(HOME, None).start);
+    let rows = chunk.rows.into_iter();
+    for (key, payload) in rows.filter(|(key, _)| key.starts_with(&first[prefix.len()..])) {
+        let (key, row) = (
+            [&prefix[..], &key].concat(),
+            Media::decode(payload.unwrap_or_default())?,
+        );
+        if let (Key::Media(_, owner, id), true) = (Key::decode(Column::State, &key)?, row.is_whole)
+        {
+            files.push(ListedFile {
+                shard,
+                owner: owner.to_owned(),
+                id: id.to_owned(),
+                size: row.size,
+                // A copy, because the row shares the memory of its whole chunk.
+                digest: Bytes::copy_from_slice(&row.digest),
+                is_in_bucket: row.is_in_bucket,
+                copy: FileCopy::Stored.into(),
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Checks that no part was deleted meanwhile, by hand or by a command that took over the lease.
+async fn check_is_there(repository: &Repository, name: &Name, contents: &Contents) -> Result<()> {
+    let mut objects = repository.list(BACKUPS).await?;
+    objects.append(&mut repository.list(FILES).await?);
+    ensure!(
+        parts(name, contents).all(|(object, _)| objects.contains_key(&object)),
+        "parts of this backup were deleted while it was written; run the command again"
+    );
+    Ok(())
+}

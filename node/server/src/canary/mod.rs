@@ -1,0 +1,213 @@
+//! The canary sends a test message through every shard every few seconds, and measures loss and delay.
+//!
+//! The canary is an ordinary client of the node's own client port, so its messages take the same path as users' messages. Each
+//! shard has one service account that the canary sends to and receives as. Messages of a conversation arrive in order and
+//! without gaps. So an accepted message is lost when a later one arrives before it ([`in_flight`]). No timeout decides that.
+
+mod in_flight;
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use futures::StreamExt as _;
+use futures::future::try_join_all;
+use futures::stream::FuturesUnordered;
+use in_flight::Flights;
+use roost_admin_client::{Admin, AdminError};
+use roost_base::metrics;
+use roost_base::types::{CANARY, ShardId};
+use roost_client::{
+    AttachOptions, Client, Code, Credentials, Incoming, Options, SendOptions, Trust,
+};
+use roost_cluster::context::NodeContext;
+use roost_cluster::tls::public::Certificate;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+
+const DEVICE: &str = "canary";
+/// Messages expire after this time, because a stopped node may never return to receive its own.
+const TIME_TO_LIVE_MAX: Duration = Duration::from_secs(3600);
+/// Wait after an error, before the canary starts again. The log has the error.
+const PAUSE: Duration = Duration::from_secs(10);
+
+/// The canary of one node.
+#[derive(Clone, Debug)]
+pub(crate) struct Canary {
+    interval: Duration,
+    time_to_live: Duration,
+    servers: Vec<String>,
+    /// The node's port for administration.
+    admin: String,
+    trust: Trust,
+    data_dir: PathBuf,
+    /// Prefix of the canary's account names.
+    name: String,
+    shards: u32,
+}
+
+impl Canary {
+    /// The canary, if the config turns it on. It trusts only the node's own `certificate`, whatever names that has.
+    pub(crate) fn of(
+        context: &NodeContext,
+        server: SocketAddr,
+        certificate: Option<Arc<Certificate>>,
+    ) -> Option<Self> {
+        let config = &context.config;
+        let (scheme, trust) = match certificate {
+            Some(certificate) => ("https", Trust::Verifier(certificate)),
+            None => ("http", Trust::System),
+        };
+        let interval = Duration::from_millis(config.canary_interval_ms);
+        (!interval.is_zero()).then(|| Self {
+            interval,
+            time_to_live: TIME_TO_LIVE_MAX.min(Duration::from_millis(config.queue.ttl_max_ms)),
+            servers: vec![format!("{scheme}://{server}")],
+            admin: format!("http://{}", config.listen.admin),
+            trust,
+            data_dir: config.data_dir.clone(),
+            name: format!("{CANARY}{}", &context.me.to_string()[..8]),
+            shards: context.placement().shards,
+        })
+    }
+
+    /// Sends and receives until the future is dropped.
+    pub(crate) async fn run(self) {
+        let mut silent_since = Instant::now();
+        loop {
+            let has_arrived = AtomicBool::new(false);
+            if let Err(error) = self.fly(&has_arrived).await {
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "the canary failed and starts again"
+                );
+            }
+            if has_arrived.into_inner() {
+                silent_since = Instant::now();
+            }
+            // No message arrives until an attempt succeeds. Let the metric grow meanwhile, so that its alert fires.
+            for shard in 0..self.shards {
+                let waits = silent_since.elapsed().as_secs_f64();
+                metrics::CANARY_WAIT.of(ShardId(shard)).set(waits);
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Runs until an error. Sets `has_arrived` when a message arrives.
+    async fn fly(&self, has_arrived: &AtomicBool) -> anyhow::Result<()> {
+        let token = self.data_dir.join("admin.token");
+        let token = tokio::fs::read_to_string(&token)
+            .await
+            .with_context(|| format!("cannot read {}", token.display()))?;
+        let admin = Admin::new(vec![self.admin.clone()], token.trim())?;
+        let sender = self.options(&admin, &self.name).await?;
+        let sender = Client::connect(sender)?;
+        let shards =
+            (0..self.shards).map(|shard| self.probe(&admin, &sender, ShardId(shard), has_arrived));
+        try_join_all(shards).await.map(drop)
+    }
+
+    /// Sends to one shard and receives from it, until a client has ended.
+    async fn probe(
+        &self,
+        admin: &Admin,
+        sender: &Client,
+        shard: ShardId,
+        has_arrived: &AtomicBool,
+    ) -> anyhow::Result<()> {
+        let user = self.user_of(shard);
+        let options = self.options(admin, &user).await?;
+        let receiver = Client::connect(options.attach(AttachOptions::default()))?;
+        let mut entries = receiver.entries();
+        let mut answers = FuturesUnordered::new();
+        let mut flights = Flights::default();
+        let mut tick = interval(self.interval);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                _ = tick.tick() => {
+                    if let Some(id) = flights.begin(Instant::now()) {
+                        let options = SendOptions::default().id(&id).ttl(self.time_to_live);
+                        let answer = sender.send(&user, "", options).await?;
+                        answers.push(async move { (id, answer.await) });
+                    }
+                }
+                Some((id, answer)) = answers.next() => {
+                    let answer = answer?;
+                    if let Some(error) = &answer.error {
+                        tracing::warn!(%shard, %error, "a message of the canary is refused");
+                    }
+                    count_lost(shard, flights.answered(&id, answer.is_accepted()));
+                }
+                incoming = entries.next() => {
+                    let Some(incoming) = incoming else {
+                        return Err(receiver.ended().await.into());
+                    };
+                    match &incoming {
+                        Incoming::Delivery(delivery) => {
+                            has_arrived.store(true, Ordering::Relaxed);
+                            receive(shard, &mut flights, &delivery.envelope.id);
+                        }
+                        Incoming::Copy(_) | Incoming::Notice(_) => {}
+                        // The message expired, or a copy of this node received it. The state of the open messages is
+                        // unknown, so forget them.
+                        Incoming::Skipped { .. } | Incoming::Missing { .. } => {
+                            flights = Flights::default();
+                        }
+                    }
+                    receiver.ack(incoming.cursor());
+                }
+            }
+            let waits = flights
+                .oldest()
+                .map_or(0.0, |sent| sent.elapsed().as_secs_f64());
+            metrics::CANARY_WAIT.of(shard).set(waits);
+        }
+    }
+
+    /// An account name that belongs to this shard.
+    fn user_of(&self, shard: ShardId) -> String {
+        let mut names = (0_u64..).map(|number| format!("{}-{number}", self.name));
+        let found = names.find(|name| ShardId::of_str(name, self.shards) == shard);
+        found.expect("the hash reaches every shard")
+    }
+
+    /// Options for a client of this account, which is created if it does not exist. The client registers a new device
+    /// each time, so that a lost file or a removed device never locks the canary out.
+    async fn options(&self, admin: &Admin, user: &str) -> anyhow::Result<Options> {
+        match admin.remove_device(user, DEVICE).await {
+            Err(AdminError::Refused(refusal)) if refusal.code == Code::NotFound => {}
+            removed => removed?,
+        }
+        let key = Credentials::draw_key();
+        let added = admin.add_device(user, DEVICE, key.clone()).await?;
+        let credentials = Credentials {
+            user: user.to_owned(),
+            device: added.device,
+            device_name: DEVICE.to_owned(),
+            key,
+        };
+        Ok(Options {
+            trust: self.trust.clone(),
+            ..Options::new(self.servers.clone(), credentials)
+        })
+    }
+}
+
+fn receive(shard: ShardId, flights: &mut Flights, id: &str) {
+    if let Some(arrival) = flights.arrived(id) {
+        let delay = arrival.sent.elapsed();
+        metrics::CANARY_DELAY.handle().record(delay.as_secs_f64());
+        count_lost(shard, arrival.lost);
+    }
+}
+
+fn count_lost(shard: ShardId, lost: u64) {
+    if lost > 0 {
+        tracing::error!(%shard, lost, "accepted messages of the canary are lost");
+        metrics::CANARY_LOST.handle().increment(lost);
+    }
+}

@@ -1,0 +1,89 @@
+//! The list of all accounts, and the export of one.
+
+use roost_base::audit_log;
+use roost_base::types::{ShardId, UserId};
+use roost_cluster::router::{Router, client_errors};
+use roost_proto::admin::{Account, Device, ExportedRow};
+use roost_proto::peer::{ExportUser, ListUsers, UserSummary, shard_request, shard_response};
+use tokio::sync::mpsc;
+use tonic::Status;
+
+use super::{PAGE, WITHIN, mismatch};
+use crate::edge::status_of;
+
+pub(super) async fn list_shard(
+    router: &Router,
+    shard: ShardId,
+    accounts: &mpsc::Sender<Result<Account, Status>>,
+) -> Result<(), Status> {
+    let mut after = String::new();
+    loop {
+        let request = shard_request::Request::ListUsers(ListUsers {
+            after: after.clone(),
+            limit: PAGE,
+        });
+        let answer = router
+            .request(shard, request, WITHIN)
+            .await
+            .map_err(|error| status_of(&client_errors::from_router(&error)))?;
+        let shard_response::Response::Users(page) = answer else {
+            return Err(mismatch());
+        };
+        for user in page.users {
+            if accounts.send(Ok(account(router, user))).await.is_err() {
+                return Ok(());
+            }
+        }
+        if !page.more {
+            return Ok(());
+        }
+        after = page.last;
+    }
+}
+
+/// Sends all rows of a user, page by page.
+pub(super) async fn export(
+    router: &Router,
+    user: &UserId,
+    rows: &mpsc::Sender<Result<ExportedRow, Status>>,
+) -> Result<(), Status> {
+    let mut from = bytes::Bytes::new();
+    loop {
+        let request = shard_request::Request::ExportUser(ExportUser {
+            user: user.to_string(),
+            from,
+        });
+        let answer = router.request(router.shard_of(user), request, WITHIN).await;
+        let answer = answer.map_err(|error| status_of(&client_errors::from_router(&error)))?;
+        let shard_response::Response::Export(page) = answer else {
+            return Err(mismatch());
+        };
+        for row in page.rows {
+            if rows.send(Ok(row)).await.is_err() {
+                return Ok(());
+            }
+        }
+        if page.next.is_empty() {
+            return Ok(());
+        }
+        from = page.next;
+    }
+}
+
+fn account(router: &Router, user: UserSummary) -> Account {
+    Account {
+        log_name: audit_log::name_of(&router.placement().secret, &user.user),
+        user: user.user,
+        queued_entries: user.entries,
+        queued_bytes: user.bytes,
+        devices: user
+            .devices
+            .into_iter()
+            .map(|device| Device {
+                device: device.device,
+                name: device.name,
+                cursor: device.cursor,
+            })
+            .collect(),
+    }
+}

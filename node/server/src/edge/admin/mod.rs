@@ -1,0 +1,471 @@
+//! The API for administrators: gRPC, with the admin token.
+
+mod accounts;
+mod authorization;
+mod backup;
+mod nodes;
+mod recovery;
+mod status;
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::BoxStream;
+use futures::{StreamExt as _, TryFutureExt as _};
+use roost_base::audit_log::{Action, AdminLog};
+use roost_base::auth::{AdminToken, DeviceKey};
+use roost_base::telemetry::Throttle;
+use roost_base::types::{NodeId, ShardId, UserId, check_device_name};
+use roost_cluster::controller::join_requests::change;
+use roost_cluster::router::{Router, client_errors};
+use roost_messaging::service_handle::Gate;
+use roost_messaging::webhooks::check_url;
+use roost_proto::admin::admin_server::Admin;
+use roost_proto::admin::read_backup_request::Part;
+use roost_proto::admin::{
+    Account, AddDeviceRequest, AddDeviceResponse, BackupChunk, BeginBackupRequest,
+    ChangeServiceRequest, ChangeServiceResponse, ChangeTokenRequest, ChangeTokenResponse, Cut,
+    ExportAccountRequest, ExportedRow, FinishBackupRequest, FinishBackupResponse,
+    FinishUpgradeRequest, FinishUpgradeResponse, ListAccountsRequest, PauseMovesRequest,
+    PauseMovesResponse, ReadBackupRequest, RecoverShardRequest, RecoverShardResponse,
+    RemoveAccountRequest, RemoveAccountResponse, RemoveDeviceRequest, RemoveDeviceResponse,
+    SetStandingRequest, SetStandingResponse, StatusRequest, StatusResponse, SuspendAccountRequest,
+    SuspendAccountResponse, UnlockAccountRequest, UnlockAccountResponse,
+};
+use roost_proto::peer;
+use roost_proto::storage::service_change::Change;
+use roost_proto::storage::{self, Outcome, command, outcome};
+use roost_proto::v1::Code;
+use tokio::sync::{Semaphore, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status};
+
+use super::status_of;
+
+/// Time limit for a shard to answer an operator's request. The client waits a little longer, so that it hears the reason.
+const WITHIN: Duration = Duration::from_secs(4);
+/// How long `status` waits for a node, which may be dead.
+const STATUS_WITHIN: Duration = Duration::from_secs(2);
+/// Number of accounts in one page of a listing.
+const PAGE: u32 = 200;
+/// Rows of an export that wait to be sent. A row may hold a message of the largest size.
+const EXPORT_ROWS_MAX: usize = 16;
+/// Time limit for a line to reach the audit log. After it, the command fails.
+const LOG_WITHIN: Duration = Duration::from_secs(3);
+/// Maximum number of threads that write the audit log, so that a hanging disk blocks no more.
+const LOG_WRITERS_MAX: usize = 32;
+/// Time limit for this node to read the placement after a change of the admin token.
+const REFRESH_WITHIN: Duration = Duration::from_millis(500);
+
+/// What each node has said of itself; `None` if it is silent.
+type Answers = BTreeMap<NodeId, Option<peer::StatusResponse>>;
+
+type Answered<T> = BoxStream<'static, Result<T, Status>>;
+
+/// The admin service.
+pub struct AdminService {
+    gate: Arc<Gate>,
+    log: Arc<AdminLog>,
+    log_writers: Arc<Semaphore>,
+    refusals: Throttle,
+}
+
+impl AdminService {
+    /// Refuses requests until the node has joined its cluster.
+    #[must_use]
+    pub fn new(gate: Arc<Gate>) -> Self {
+        Self {
+            log: Arc::new(AdminLog::new(&gate.context.config.data_dir)),
+            log_writers: Arc::new(Semaphore::new(LOG_WRITERS_MAX)),
+            refusals: Throttle::new(),
+            gate,
+        }
+    }
+
+    /// Proposes a command to the meta shard.
+    async fn change_cluster(&self, command: command::Command) -> Result<(), Status> {
+        let changed = change(self.router()?, command, WITHIN).await;
+        changed.map_err(|error| status_of(&error))
+    }
+
+    fn router(&self) -> Result<&Arc<Router>, Status> {
+        let sessions = self.gate.sessions().map_err(|error| status_of(&error))?;
+        Ok(&sessions.router)
+    }
+
+    async fn propose(&self, user: &UserId, command: command::Command) -> Result<Outcome, Status> {
+        let router = self.router()?;
+        router
+            .propose(router.shard_of(user), command, WITHIN)
+            .await
+            .map_err(|error| status_of(&client_errors::from_router(&error)))
+    }
+
+    /// Proposes and logs a command that only has to be done.
+    async fn change(
+        &self,
+        action: Action,
+        user: &UserId,
+        name: &str,
+        command: command::Command,
+    ) -> Result<(), Status> {
+        let change = async {
+            match self.propose(user, command).await?.outcome {
+                Some(outcome::Outcome::Done(_)) => Ok(()),
+                other => Err(refused(other)),
+            }
+        };
+        self.logged(action, user, name, change).await
+    }
+}
+
+#[tonic::async_trait]
+impl Admin for AdminService {
+    async fn add_device(
+        &self,
+        request: Request<AddDeviceRequest>,
+    ) -> Result<Response<AddDeviceResponse>, Status> {
+        let request = self.check(request).await?;
+        let user = parse_user(&request.user)?;
+        check_device_name(&request.name).map_err(invalid)?;
+        let key = DeviceKey::parse(&request.key).map_err(invalid)?;
+        let command = command::Command::AddDevice(storage::AddDevice {
+            user: request.user,
+            name: request.name.clone(),
+            key_hash: key.hash().as_bytes().to_vec().into(),
+            ..storage::AddDevice::default()
+        });
+        let add = async {
+            match self.propose(&user, command).await?.outcome {
+                Some(outcome::Outcome::Device(device)) => Ok(Response::new(AddDeviceResponse {
+                    device: device.device,
+                    incarnation: device.incarnation,
+                })),
+                other => Err(refused(other)),
+            }
+        };
+        self.logged(Action::AddDevice, &user, &request.name, add)
+            .await
+    }
+
+    async fn remove_device(
+        &self,
+        request: Request<RemoveDeviceRequest>,
+    ) -> Result<Response<RemoveDeviceResponse>, Status> {
+        let request = self.check(request).await?;
+        let user = parse_user(&request.user)?;
+        check_device_name(&request.name).map_err(invalid)?;
+        let command = storage::RemoveDevice {
+            user: request.user,
+            name: request.name.clone(),
+            by_device: 0,
+        };
+        self.change(
+            Action::RemoveDevice,
+            &user,
+            &request.name,
+            command::Command::RemoveDevice(command),
+        )
+        .await?;
+        Ok(Response::new(RemoveDeviceResponse {}))
+    }
+
+    async fn remove_account(
+        &self,
+        request: Request<RemoveAccountRequest>,
+    ) -> Result<Response<RemoveAccountResponse>, Status> {
+        let user = parse_user(&self.check(request).await?.user)?;
+        let command = storage::RemoveAccount {
+            user: user.to_string(),
+            by_device: 0,
+            ..storage::RemoveAccount::default()
+        };
+        self.change(
+            Action::RemoveAccount,
+            &user,
+            "",
+            command::Command::RemoveAccount(command),
+        )
+        .await?;
+        Ok(Response::new(RemoveAccountResponse {}))
+    }
+
+    async fn suspend_account(
+        &self,
+        request: Request<SuspendAccountRequest>,
+    ) -> Result<Response<SuspendAccountResponse>, Status> {
+        let request = self.check(request).await?;
+        let user = parse_user(&request.user)?;
+        let action = if request.suspended {
+            Action::Suspend
+        } else {
+            Action::Resume
+        };
+        let command = storage::Suspend {
+            user: request.user,
+            suspended: request.suspended,
+        };
+        self.change(action, &user, "", command::Command::Suspend(command))
+            .await?;
+        Ok(Response::new(SuspendAccountResponse {}))
+    }
+
+    async fn unlock_account(
+        &self,
+        request: Request<UnlockAccountRequest>,
+    ) -> Result<Response<UnlockAccountResponse>, Status> {
+        let user = parse_user(&self.check(request).await?.user)?;
+        let command = storage::SetLock {
+            user: user.to_string(),
+            ..storage::SetLock::default()
+        };
+        self.change(
+            Action::Unlock,
+            &user,
+            "",
+            command::Command::SetLock(command),
+        )
+        .await?;
+        Ok(Response::new(UnlockAccountResponse {}))
+    }
+
+    async fn change_service(
+        &self,
+        request: Request<ChangeServiceRequest>,
+    ) -> Result<Response<ChangeServiceResponse>, Status> {
+        let request = self.check(request).await?;
+        let user = parse_user(&request.user)?;
+        let sessions = self.gate.sessions().map_err(|error| status_of(&error))?;
+        if let Some(change) = request.change {
+            let (action, name) = match &change.change {
+                Some(Change::Grant(token)) => {
+                    check_device_name(&token.name).map_err(invalid)?;
+                    (Action::GrantToken, token.name.as_str())
+                }
+                Some(Change::Revoke(name)) => {
+                    check_device_name(name).map_err(invalid)?;
+                    (Action::RevokeToken, name.as_str())
+                }
+                Some(Change::Webhook(webhook)) if !webhook.url.is_empty() => {
+                    check_url(&self.gate.context.config.app, &webhook.url).map_err(invalid)?;
+                    (Action::SetWebhook, "")
+                }
+                Some(Change::Webhook(_)) | None => (Action::RemoveWebhook, ""),
+            };
+            let changed = sessions.accounts.change_service(&user, change.clone());
+            let changed = changed.map_err(|error| status_of(&error));
+            self.logged(action, &user, name, changed).await?;
+        }
+        let service = sessions.accounts.service(&user).await;
+        Ok(Response::new(service.map_err(|error| status_of(&error))?))
+    }
+
+    type ExportAccountStream = Answered<ExportedRow>;
+
+    async fn export_account(
+        &self,
+        request: Request<ExportAccountRequest>,
+    ) -> Result<Response<Self::ExportAccountStream>, Status> {
+        let (request, permit) = self.check_for_stream(request).await?;
+        let user = parse_user(&request.user)?;
+        self.note(Action::ExportAccount, Some(&user), "").await?;
+        let (rows, stream) = mpsc::channel(EXPORT_ROWS_MAX);
+        let router = Arc::clone(self.router()?);
+        tokio::spawn(async move {
+            if let Err(status) = accounts::export(&router, &user, &rows).await {
+                // If the receiver has gone, the error is not needed either.
+                drop(rows.send(Err(status)).await);
+            }
+        });
+        Ok(permit.guard(ReceiverStream::new(stream)))
+    }
+
+    type ListAccountsStream = Answered<Account>;
+
+    async fn list_accounts(
+        &self,
+        request: Request<ListAccountsRequest>,
+    ) -> Result<Response<Self::ListAccountsStream>, Status> {
+        let (_, permit) = self.check_for_stream(request).await?;
+        self.note(Action::ListAccounts, None, "").await?;
+        let (accounts, stream) = mpsc::channel(PAGE as usize);
+        let router = Arc::clone(self.router()?);
+        tokio::spawn(async move {
+            for shard in router.placement().user_shards() {
+                if let Err(status) = accounts::list_shard(&router, shard, &accounts).await {
+                    // If the receiver has gone, the error is not needed either.
+                    drop(accounts.send(Err(status)).await);
+                    return;
+                }
+            }
+        });
+        Ok(permit.guard(ReceiverStream::new(stream)))
+    }
+
+    async fn status(
+        &self,
+        request: Request<StatusRequest>,
+    ) -> Result<Response<StatusResponse>, Status> {
+        self.check(request).await?;
+        Ok(Response::new(status::of(self.router()?).await))
+    }
+
+    async fn set_standing(
+        &self,
+        request: Request<SetStandingRequest>,
+    ) -> Result<Response<SetStandingResponse>, Status> {
+        let request = self.check(request).await?;
+        // Other text may be anything, also a phone number.
+        let is_node = nodes::named(&self.router()?.placement(), &request.node).is_ok();
+        if is_node && !request.dry_run {
+            let what = format!("{} {}", request.node, request.standing().as_str_name());
+            self.note(Action::SetStanding, None, &what).await?;
+        }
+        let answer = nodes::set_standing(self.router()?, &request).await?;
+        Ok(Response::new(answer))
+    }
+
+    async fn recover_shard(
+        &self,
+        request: Request<RecoverShardRequest>,
+    ) -> Result<Response<RecoverShardResponse>, Status> {
+        let request = self.check(request).await?;
+        if !request.dry_run {
+            self.note(
+                Action::RecoverShard,
+                None,
+                &ShardId(request.shard).to_string(),
+            )
+            .await?;
+        }
+        let answer = recovery::recover(self.router()?, &request).await?;
+        Ok(Response::new(answer))
+    }
+
+    async fn pause_moves(
+        &self,
+        request: Request<PauseMovesRequest>,
+    ) -> Result<Response<PauseMovesResponse>, Status> {
+        let PauseMovesRequest { paused } = self.check(request).await?;
+        let action = if paused {
+            Action::PauseMoves
+        } else {
+            Action::ResumeMoves
+        };
+        self.note(action, None, "").await?;
+        let pause = command::Command::PauseMoves(storage::PauseMoves { paused });
+        self.change_cluster(pause).await?;
+        Ok(Response::new(PauseMovesResponse {}))
+    }
+
+    async fn finish_upgrade(
+        &self,
+        request: Request<FinishUpgradeRequest>,
+    ) -> Result<Response<FinishUpgradeResponse>, Status> {
+        self.check(request).await?;
+        self.note(Action::FinishUpgrade, None, "").await?;
+        let placement = self.router()?.refresh_placement(STATUS_WITHIN).await;
+        let placement =
+            placement.map_err(|error| status_of(&client_errors::from_router(&error)))?;
+        let level = match placement.levels().min() {
+            Some(level) if level > placement.active_level => {
+                nodes::check_all_are_up(self.router()?, &placement).await?;
+                level
+            }
+            // If there is a higher one, the meta shard names the nodes that are behind.
+            _ => placement.levels().fold(placement.active_level, u32::max),
+        };
+        let raise = storage::RaiseLevel {
+            level,
+            waits: false,
+        };
+        self.change_cluster(command::Command::RaiseLevel(raise))
+            .await?;
+        Ok(Response::new(FinishUpgradeResponse {
+            active_level: level,
+        }))
+    }
+
+    async fn change_token(
+        &self,
+        request: Request<ChangeTokenRequest>,
+    ) -> Result<Response<ChangeTokenResponse>, Status> {
+        let router = self.router()?;
+        let old_hash = router.placement().admin_token_hash.clone().into();
+        self.check(request).await?;
+        self.note(Action::ChangeAdminToken, None, "").await?;
+        let token = AdminToken::from_random(rand::random()).reveal();
+        let change = storage::ChangeAdminToken { old_hash, token };
+        self.change_cluster(command::Command::ChangeAdminToken(change))
+            .await?;
+        // Without an answer, this node learns of the change within seconds, as all others do.
+        drop(router.refresh_placement(REFRESH_WITHIN).await);
+        Ok(Response::new(ChangeTokenResponse {}))
+    }
+
+    async fn begin_backup(
+        &self,
+        request: Request<BeginBackupRequest>,
+    ) -> Result<Response<Cut>, Status> {
+        self.check(request).await?;
+        self.note(Action::Backup, None, "").await?;
+        let cut = backup::cut(self.router()?).await;
+        Ok(Response::new(cut.map_err(|error| status_of(&error))?))
+    }
+
+    type ReadBackupStream = Answered<BackupChunk>;
+
+    async fn read_backup(
+        &self,
+        request: Request<ReadBackupRequest>,
+    ) -> Result<Response<Self::ReadBackupStream>, Status> {
+        let (request, permit) = self.check_for_stream(request).await?;
+        let router = Arc::clone(self.router()?);
+        let chunks = match (request.part, self.gate.media()) {
+            (Some(Part::Shard(shard)), _) => backup::shard(router, &shard),
+            (Some(Part::File(file)), Some(media)) => {
+                backup::file(router, Arc::clone(media), &file).await
+            }
+            _ => return Err(invalid("the request names no part")),
+        };
+        let chunks = chunks
+            .map_err(|error| status_of(&error))?
+            .map(|chunk| match chunk {
+                Ok(bytes) => Ok(BackupChunk { bytes }),
+                Err(error) => Err(status_of(&error)),
+            });
+        Ok(permit.guard(chunks))
+    }
+
+    async fn finish_backup(
+        &self,
+        request: Request<FinishBackupRequest>,
+    ) -> Result<Response<FinishBackupResponse>, Status> {
+        let backup_ms = self.check(request).await?.time_ms;
+        let note = command::Command::NoteBackup(storage::NoteBackup { backup_ms });
+        self.change_cluster(note).await?;
+        Ok(Response::new(FinishBackupResponse {}))
+    }
+}
+
+fn parse_user(text: &str) -> Result<UserId, Status> {
+    UserId::parse(text).map_err(invalid)
+}
+
+fn invalid(error: impl Display) -> Status {
+    status_of(&client_errors::last(Code::Invalid, &error.to_string()))
+}
+
+fn refused(outcome: Option<outcome::Outcome>) -> Status {
+    match outcome {
+        Some(outcome::Outcome::Refused(error)) => status_of(&error),
+        _ => mismatch(),
+    }
+}
+
+fn mismatch() -> Status {
+    let message = "a node answered something else than it was asked";
+    status_of(&client_errors::last(Code::Internal, message))
+}

@@ -1,0 +1,123 @@
+//! The state of the cluster, put together from the answers of all nodes.
+
+use roost_base::types::{NodeId, ShardId};
+use roost_cluster::context::Placement;
+use roost_cluster::controller::rebalance::Survey;
+use roost_cluster::peer::Lane;
+use roost_cluster::router::Router;
+use roost_proto::admin::{Node, Queues, Replica, Shard, StatusResponse};
+use roost_proto::peer::{self, request, response};
+use roost_state::meta::RAISE_AFTER_MS;
+
+use super::{Answers, STATUS_WITHIN, nodes};
+
+pub(super) async fn of(router: &Router) -> StatusResponse {
+    // Without a majority of the meta shard, the status shows what this node knows.
+    let newest = router.refresh_placement(STATUS_WITHIN).await;
+    let placement = newest.unwrap_or_else(|_| router.placement());
+    let asked = placement.nodes().keys().map(|node| async {
+        let ask = peer::Request {
+            request: Some(request::Request::Status(peer::StatusRequest {})),
+        };
+        let answer = router.peers.call(*node, Lane::Control, STATUS_WITHIN, ask);
+        match answer.await.map(|answer| answer.response) {
+            Ok(Some(response::Response::Status(status))) => (*node, Some(status)),
+            _ => (*node, None),
+        }
+    });
+    let answers: Answers = futures::future::join_all(asked).await.into_iter().collect();
+    let survey = Survey::new(router);
+    let nodes = placement.nodes().iter().map(|(id, node)| Node {
+        id: id.to_string(),
+        name: node.name.clone(),
+        address: node.client_address.clone(),
+        ready: answers[id].as_ref().is_some_and(|status| status.ready),
+        feature_level_min: node.feature_level_min,
+        feature_level: node.feature_level,
+        load: answers[id].as_ref().and_then(|status| status.load),
+        version: node.version.clone(),
+        zone: node.zone.clone(),
+        standing: placement.standing(*id).unwrap_or_default().into(),
+        obstacle: nodes::obstacle(&placement, &survey, *id).unwrap_or_default(),
+        waits_for: nodes::waits_for(&placement, &answers, *id),
+    });
+    let mut nodes: Vec<Node> = nodes.collect();
+    nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    StatusResponse {
+        cluster_id: placement.cluster_id.clone(),
+        epoch: placement.epoch,
+        nodes,
+        shards: placement
+            .all_shards()
+            .map(|shard| shard_status(&placement, shard, &answers))
+            .collect(),
+        queues: Some(queues(&answers)),
+        warnings: answers
+            .into_values()
+            .flatten()
+            .flat_map(|status| status.warnings)
+            .collect(),
+        moves: placement.moves().to_vec(),
+        moves_paused: placement.moves_paused,
+        recoveries: placement.recoveries.clone(),
+        active_level: placement.active_level,
+        level_rises_ms: match placement.upgraded_ms {
+            0 => 0,
+            since_ms => since_ms + RAISE_AFTER_MS,
+        },
+        backup_ms: placement.backup_ms,
+        restorations: placement.restorations.clone(),
+    }
+}
+
+fn leaders(answers: &Answers) -> impl Iterator<Item = (NodeId, &peer::ReplicaStatus)> {
+    answers.iter().flat_map(|(node, status)| {
+        let replicas = status.iter().flat_map(|status| &status.replicas);
+        replicas
+            .filter(|replica| replica.leader)
+            .map(move |replica| (*node, replica))
+    })
+}
+
+fn shard_status(placement: &Placement, shard: ShardId, answers: &Answers) -> Shard {
+    // After a partition two replicas may claim to lead. The one with the higher term is right.
+    let leader = leaders(answers)
+        .filter(|(_, replica)| replica.shard == shard.0)
+        .max_by_key(|(_, replica)| replica.term);
+    let last_log = leader.map_or(0, |(_, replica)| replica.last_log);
+    let replicas = placement.replicas(shard).iter().map(|(id, node)| {
+        let known = answers
+            .get(node)
+            .and_then(Option::as_ref)
+            .and_then(|status| {
+                status
+                    .replicas
+                    .iter()
+                    .find(|replica| replica.replica == id.0)
+            });
+        Replica {
+            node: node.to_string(),
+            role: known.map_or_else(|| "unreachable".to_owned(), |replica| replica.role.clone()),
+            lag_entries: known.map_or(last_log, |replica| last_log.saturating_sub(replica.applied)),
+            replica: id.0,
+            snapshot_bytes: known.and_then(|replica| replica.snapshot_bytes),
+        }
+    });
+    Shard {
+        id: shard.0,
+        leader: leader.map(|(node, _)| node.to_string()).unwrap_or_default(),
+        term: leader.map_or(0, |(_, replica)| replica.term),
+        time_ahead_ms: leader.map_or(0, |(_, replica)| replica.time_ahead_ms),
+        replicas: replicas.collect(),
+    }
+}
+
+fn queues(answers: &Answers) -> Queues {
+    let mut queues = Queues::default();
+    for (_, replica) in leaders(answers) {
+        queues.entries += replica.queued_entries;
+        queues.bytes += replica.queued_bytes;
+        queues.oldest_ms = queues.oldest_ms.max(replica.oldest_ms);
+    }
+    queues
+}

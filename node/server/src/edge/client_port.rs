@@ -1,0 +1,121 @@
+//! The port for clients. It speaks only HTTP/2.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::server::conn::http2::Builder;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use roost_cluster::listener::http2::Http2;
+use roost_cluster::listener::{KEEP_ALIVE_INTERVAL, Listener};
+use rustls::ServerConfig;
+use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tonic::service::Routes;
+
+/// Maximum number of streams of one connection. A gateway with more sessions opens more connections.
+/// A burst of streams takes 1.5 KiB each until the connection ends, even if all are rejected.
+const STREAMS_MAX: u32 = 512;
+
+/// A connection that answers no ping for this long is closed. A phone that changes between networks needs some of it.
+pub(super) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Serves, with TLS if there are settings for it, until `stopping` is cancelled, and then until all open calls have ended.
+pub(crate) async fn serve(
+    listener: Listener,
+    routes: Routes,
+    tls: Option<Arc<ServerConfig>>,
+    stopping: CancellationToken,
+) {
+    let mut http2 = Builder::new(TokioExecutor::new());
+    http2
+        .timer(TokioTimer::new())
+        .keep_alive_interval(KEEP_ALIVE_INTERVAL)
+        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+        .max_concurrent_streams(STREAMS_MAX)
+        // The table shortens the headers of later calls, but a session is a single call.
+        .header_table_size(0);
+    let stopped = stopping.child_token();
+    let http2 = Http2::new(http2, routes, tls, stopping);
+    let connections = TaskTracker::new();
+    let (tasks, until) = (connections.clone(), stopped.clone());
+    let accepting = async move {
+        let serve = move |stream, place| http2.clone().connection(stream, place);
+        listener.accept(tasks, until, serve).await;
+    };
+    // Also stops accepting when this call is dropped: a runtime waits for its blocking threads when it ends.
+    let _accepting = stopped.drop_guard();
+    // Connections get their buffers in this thread. It allocates little else, so the buffers lie in fresh memory, of which only
+    // the written pages use RAM. Memory that other tasks have used and freed would use RAM in full.
+    let runtime = Handle::current();
+    let accepting = tokio::task::spawn_blocking(move || runtime.block_on(accepting));
+    if let Err(error) = accepting.await {
+        tracing::error!(%error, "the node no longer accepts clients");
+    }
+    connections.close();
+    connections.wait().await;
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use roost_cluster::listener::{Bounds, Connection, REQUESTS_MAX, STRANGERS_REQUESTS_MAX};
+    use tokio::time::timeout;
+    use tonic::service::interceptor::InterceptedService;
+    use tonic::transport::Endpoint;
+    use tonic_health::pb::HealthCheckRequest;
+    use tonic_health::pb::health_client::HealthClient;
+
+    use super::*;
+
+    /// Time-out for steps that must not wait for anything.
+    const SOON: Duration = Duration::from_secs(10);
+
+    /// Goal: streams that never end are limited, also after a login. The listener ends when the
+    /// calls have ended.
+    #[tokio::test]
+    async fn a_connection_has_few_open_calls_before_and_after_its_login() {
+        const CALLS: usize = 300;
+        let bounds = Bounds {
+            connections_max: 1,
+            first_request_within: SOON,
+        };
+        let listener = Listener::bind("client", ([127, 0, 0, 1], 0).into(), bounds).unwrap();
+        let server = format!("http://{}", listener.address().unwrap());
+        let stopping = CancellationToken::new();
+        let (_reporter, health) = tonic_health::server::health_reporter();
+        let log_in = |request: tonic::Request<()>| {
+            if request.metadata().contains_key("known") {
+                Connection::of(request.extensions()).has_logged_in();
+            }
+            Ok(request)
+        };
+        let routes = Routes::new(InterceptedService::new(health, log_in));
+        let serving = tokio::spawn(serve(listener, routes, None, stopping.clone()));
+
+        let channel = Endpoint::from_shared(server).unwrap().connect().await;
+        let mut client = HealthClient::new(channel.unwrap());
+        let mut open = Vec::new();
+        for expected in [STRANGERS_REQUESTS_MAX, REQUESTS_MAX] {
+            for _ in 0..CALLS {
+                let call = client.watch(HealthCheckRequest::default());
+                open.extend(timeout(SOON, call).await.expect("no delay"));
+            }
+            assert_eq!(open.len(), expected as usize);
+            open.clear();
+            // One of the calls that have just ended is still counted until the node has seen its end.
+            let log_in = async || {
+                let mut request = tonic::Request::new(HealthCheckRequest::default());
+                request
+                    .metadata_mut()
+                    .insert("known", "yes".parse().unwrap());
+                client.clone().check(request).await
+            };
+            while log_in().await.is_err() {}
+        }
+        drop((open, client));
+        stopping.cancel();
+        timeout(SOON, serving).await.expect("it ends").unwrap();
+    }
+}

@@ -1,0 +1,33 @@
+//! Listeners. Each translates one protocol and makes no decisions of its own.
+
+pub mod accounts;
+pub mod admin;
+pub(crate) mod client_port;
+pub mod grpc;
+pub mod health;
+mod http_api;
+mod http_request;
+pub(crate) mod media;
+mod public_url;
+pub(crate) mod web_port;
+pub(crate) mod websocket;
+
+use roost_proto::v1::{self, Code};
+
+/// Makes a gRPC status of an error: the nearest of gRPC's own codes, with the whole error in its details.
+fn status_of(error: &v1::Error) -> tonic::Status {
+    let code = match error.code() {
+        Code::NotFound => tonic::Code::NotFound,
+        Code::AlreadyExists => tonic::Code::AlreadyExists,
+        Code::TooManyDevices | Code::TooManyRequests => tonic::Code::ResourceExhausted,
+        Code::Invalid => tonic::Code::InvalidArgument,
+        Code::Unauthenticated | Code::RegisteredElsewhere => tonic::Code::Unauthenticated,
+        Code::WrongPin | Code::Locked | Code::Suspended | Code::Forbidden => {
+            tonic::Code::PermissionDenied
+        }
+        Code::Internal => tonic::Code::Internal,
+        _ if error.retryable => tonic::Code::Unavailable,
+        _ => tonic::Code::FailedPrecondition,
+    };
+    roost_proto::status::with_error(code, error)
+}

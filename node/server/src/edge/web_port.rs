@@ -1,0 +1,365 @@
+//! The port for browsers: the chat, sessions over WebSocket, accounts over gRPC-Web, the API for programs, and XMPP over WebSocket (RFC 7395).
+//!
+//! A page keeps its device's key in the browser. So its policy lets it connect to the nodes of this cluster only, and only pages
+//! of these nodes and of `web.origins` can use the answers of this port.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, OnceLock};
+
+use axum::extract::ws::WebSocketUpgrade;
+use axum::extract::{Request, State};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use axum::{Extension, Json, Router, middleware};
+use hyper::body::Incoming;
+use hyper::server::conn::http1::Builder;
+use hyper::service::{Service as _, service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use roost_cluster::listener;
+use roost_cluster::listener::{
+    Backpressure, Connection, ConnectionPermit, Listener, STRANGERS_BYTES_MAX,
+};
+use roost_messaging::push;
+use roost_messaging::service_handle::Gate;
+use roost_proto::accounts::accounts_server::AccountsServer;
+use roost_xmpp::XmppServer;
+use rustls::ServerConfig;
+use serde_json::{Value, json};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::TlsAcceptor;
+use tokio_util::io::InspectReader;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
+use tonic::service::Routes;
+use tonic_web::GrpcWebLayer;
+use tower::Layer as _;
+use tower_http::cors::{AllowHeaders, AllowOrigin, Any, CorsLayer};
+use tower_http::services::ServeDir;
+
+use super::accounts::{ACCOUNT_BYTES_MAX, AccountsService};
+use super::http_request::Refused;
+use super::{http_api, http_request, media, public_url, websocket};
+
+/// What pages may load: only what this node serves.
+const CONTENT_POLICY: &str = "default-src 'self'; img-src 'self' data: blob:; media-src 'self' blob:; \
+                              style-src 'self' 'unsafe-inline'; script-src 'self'; frame-ancestors 'none'; \
+                              form-action 'self'; connect-src 'self'";
+
+/// The path of sessions.
+const SESSION: &str = "/session";
+/// The path of XMPP over WebSocket.
+const WEBSOCKET: &str = "/xmpp-websocket";
+
+/// Size of a WebSocket's buffers, which grow for larger messages. Most WebSockets are idle, and the
+/// default is 128 KiB.
+const SOCKET_BUFFER_BYTES: usize = 2 * 1024;
+
+/// Maximum size of the head of a request.
+const HEAD_BYTES_MAX: usize = 64 * 1024;
+
+/// What the requests of this port need.
+#[derive(Clone)]
+struct Web {
+    gate: Arc<Gate>,
+    xmpp: Arc<XmppServer>,
+    push_key: Arc<str>,
+}
+
+/// The WebSockets of one connection. They are tasks of their own, but count as their connection and end with it.
+#[derive(Clone, Default)]
+struct Sockets {
+    ended: CancellationToken,
+    open: TaskTracker,
+    /// The client that upgraded the connection. A proxy may have used it for other clients before.
+    client: Arc<OnceLock<Connection>>,
+}
+
+impl Sockets {
+    /// Registers a WebSocket of `client`, which is open until the token is dropped.
+    fn register(&self, client: &Connection) -> TaskTrackerToken {
+        self.client.get_or_init(|| client.clone());
+        self.open.token()
+    }
+
+    /// Ends the WebSockets of a client that sends many bytes before its login. A message is in memory until it is whole, and its size
+    /// can only be bounded for the whole connection.
+    fn bounded<S>(&self, stream: S) -> impl AsyncRead + AsyncWrite + Unpin + Send + use<S>
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let (sockets, mut bytes) = (self.clone(), 0);
+        InspectReader::new(stream, move |read: &[u8]| {
+            if sockets
+                .client
+                .get()
+                .is_some_and(|client| !client.is_known())
+            {
+                bytes += read.len();
+                if bytes > STRANGERS_BYTES_MAX {
+                    sockets.ended.cancel();
+                }
+            }
+        })
+    }
+}
+
+/// Serves until `stopping` is cancelled.
+pub(crate) async fn serve(
+    listener: Listener,
+    gate: Arc<Gate>,
+    xmpp: Arc<XmppServer>,
+    tls: Option<Arc<ServerConfig>>,
+    stopping: CancellationToken,
+) {
+    // A file that cannot be read has kept the node from starting.
+    let push_key = push::browser_key(&gate.context.config.push).unwrap_or_default();
+    let routes = routes(Web {
+        gate,
+        xmpp,
+        push_key: push_key.into(),
+    });
+    let routes = Routes::from(routes).prepare();
+    let tls = tls.map(TlsAcceptor::from);
+    let connections = TaskTracker::new();
+    let stopped = stopping.clone();
+    let serve = move |stream, permit| {
+        let (routes, tls, stopping) = (routes.clone(), tls.clone(), stopping.clone());
+        // Boxed, because the future that can be cancelled would have room for it twice.
+        let serving = Box::pin(async move {
+            match tls {
+                None => answer(stream, permit, routes).await,
+                Some(tls) => match tls.accept(stream).await {
+                    Ok(stream) => answer(stream, permit, routes).await,
+                    Err(error) => tracing::debug!(%error, "a TLS handshake failed"),
+                },
+            }
+        });
+        async move {
+            stopping.run_until_cancelled(serving).await;
+        }
+    };
+    listener.accept(connections.clone(), stopped, serve).await;
+    connections.close();
+    connections.wait().await;
+}
+
+async fn answer<S>(stream: S, permit: Arc<ConnectionPermit>, routes: Routes)
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let sockets = Sockets::default();
+    let _ended = sockets.ended.clone().drop_guard();
+    let stream = sockets.bounded(Backpressure::new(stream));
+    let requests = listener::requests(routes, Arc::clone(&permit), None);
+    // A layer on the router would copy every route for each connection.
+    let of_requests = sockets.clone();
+    let requests = service_fn(move |mut request: Request<Incoming>| {
+        request.extensions_mut().insert(of_requests.clone());
+        requests.call(request)
+    });
+    let mut http1 = Builder::new();
+    http1.timer(TokioTimer::new()).max_buf_size(HEAD_BYTES_MAX);
+    let serving = http1.serve_connection(TokioIo::new(stream), requests);
+    if let Err(error) = serving.with_upgrades().await {
+        tracing::debug!(%error, "a connection broke");
+    }
+    // A WebSocket goes on when the last request has been answered.
+    sockets.open.close();
+    sockets.open.wait().await;
+}
+
+fn routes(web: Web) -> Router {
+    let gate = Arc::clone(&web.gate);
+    let base_path = gate.context.config.web.base_path();
+    let service = AccountsService::new(Arc::clone(&gate));
+    let service = AccountsServer::new(service).max_decoding_message_size(ACCOUNT_BYTES_MAX);
+    // What the chat calls, also from pages of other nodes.
+    let calls = Router::new()
+        .route("/chat.json", get(chat))
+        .with_state(web.clone())
+        .route_service(
+            "/roost.accounts.v1.Accounts/{call}",
+            GrpcWebLayer::new().layer(service),
+        )
+        .merge(media::routes(Arc::clone(&gate), &base_path))
+        .layer(sharing(Arc::clone(&gate)));
+    let routes = Router::new()
+        .route(SESSION, get(session))
+        .route(WEBSOCKET, get(websocket))
+        .route("/.well-known/host-meta", get(host_meta))
+        .route("/.well-known/host-meta.json", get(host_meta_json));
+    let routes = match gate.context.config.web.directory() {
+        Some(files) => {
+            let files = ServeDir::new(files).precompressed_gzip();
+            routes.fallback_service(middleware::from_fn(caching).layer(files))
+        }
+        None => routes.route("/", get(no_chat)),
+    };
+    let routes = routes
+        // Only a request with a route counts as valid.
+        .route_layer(middleware::map_request(async |request: Request| {
+            Connection::of(request.extensions()).has_asked();
+            request
+        }))
+        .with_state(web)
+        .merge(calls)
+        .merge(http_api::routes(Arc::clone(&gate)))
+        .layer(middleware::map_response(move |response: Response| {
+            std::future::ready(with_policy(&gate, response))
+        }));
+    public_url::mount(routes, base_path)
+}
+
+/// Lets pages of other nodes, and of `web.origins`, use the answers.
+fn sharing(gate: Arc<Gate>) -> CorsLayer {
+    let is_known = move |origin: &HeaderValue, _: &_| {
+        let origin = origin.to_str().unwrap_or_default();
+        let config = &gate.context.config.web;
+        config.origins.iter().any(|known| known == origin)
+            || origins(&gate).iter().any(|known| known == origin)
+    };
+    CorsLayer::new()
+        .allow_origin(AllowOrigin::predicate(is_known))
+        .allow_methods(Any)
+        // A wildcard would not allow `authorization`.
+        .allow_headers(AllowHeaders::mirror_request())
+        .expose_headers(Any)
+}
+
+/// The addresses of all nodes for browsers.
+fn pages(gate: &Gate) -> Vec<String> {
+    let placement = gate.context.placement();
+    let nodes = placement.nodes().values();
+    let pages = nodes.map(|node| node.web_url.clone());
+    pages.filter(|page| !page.is_empty()).collect()
+}
+
+/// The distinct origins of [`pages`]. CORS and the content security policy need them without paths.
+fn origins(gate: &Gate) -> BTreeSet<String> {
+    let pages = pages(gate);
+    pages
+        .iter()
+        .filter_map(|page| public_url::origin(page))
+        .collect()
+}
+
+fn with_policy(gate: &Gate, mut response: Response) -> Response {
+    // A page whose node dies goes on at another one.
+    let mut policy = CONTENT_POLICY.to_owned();
+    for page in origins(gate) {
+        // The address with `ws` or `wss` is that of sessions.
+        let sessions = page.replacen("http", "ws", 1);
+        policy.push_str(&format!(" {page} {sessions}"));
+    }
+    let headers = response.headers_mut();
+    if let Ok(policy) = HeaderValue::try_from(policy) {
+        headers.insert(header::CONTENT_SECURITY_POLICY, policy);
+    }
+    headers.insert(
+        header::X_CONTENT_TYPE_OPTIONS,
+        HeaderValue::from_static("nosniff"),
+    );
+    response
+}
+
+/// Lets browsers keep the files that have a hash of their content in their names. They must ask again for all others, and not by the time
+/// of a file: an older build has older files. The chat's service worker keeps each build as a whole.
+async fn caching(mut request: Request, next: middleware::Next) -> Response {
+    let name = request.uri().path().trim_end_matches(".js");
+    let hash = name.rsplit_once('-').map_or("", |(_, hash)| hash);
+    let is_hash = |letter: u8| letter.is_ascii_uppercase() || letter.is_ascii_digit();
+    let is_hashed = hash.len() == 8 && hash.bytes().all(is_hash);
+    request.headers_mut().remove(header::IF_MODIFIED_SINCE);
+    let mut response = next.run(request).await;
+    let caching = if is_hashed && response.status().is_success() {
+        "max-age=31536000, immutable"
+    } else {
+        "no-cache"
+    };
+    let headers = response.headers_mut();
+    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static(caching));
+    response
+}
+
+async fn no_chat() -> (StatusCode, &'static str) {
+    let why = "This node serves no chat: build it with `cargo xtask web`, and put it beside the program as `web`, or set web.files.\n";
+    (StatusCode::NOT_FOUND, why)
+}
+
+/// What the chat must know before it has an account.
+async fn chat(State(web): State<Web>) -> Json<Value> {
+    Json(json!({
+        "nodes": pages(&web.gate),
+        // For subscriptions at the browser's push service (RFC 8292, section 3.2).
+        "push_key": *web.push_key,
+    }))
+}
+
+/// Opens a session of the native protocol.
+async fn session(
+    State(web): State<Web>,
+    Extension(connection): Extension<Connection>,
+    Extension(sockets): Extension<Sockets>,
+    upgrade: WebSocketUpgrade,
+) -> Result<Response, Refused> {
+    let sessions = Arc::clone(http_request::sessions(&web.gate)?);
+    let bytes_max = websocket::bytes_max(&web.gate.context.config.queue);
+    let is_open = sockets.register(&connection);
+    Ok(limited(upgrade, bytes_max).on_upgrade(async move |socket| {
+        let serving = websocket::serve(socket, &sessions, connection, sockets.ended.clone());
+        sockets.ended.run_until_cancelled(serving).await;
+        drop(is_open);
+    }))
+}
+
+async fn websocket(
+    State(web): State<Web>,
+    Extension(connection): Extension<Connection>,
+    Extension(sockets): Extension<Sockets>,
+    upgrade: WebSocketUpgrade,
+) -> Response {
+    let bytes_max = web.xmpp.stanza_bytes_max();
+    let upgrade = upgrade.protocols(["xmpp"]);
+    let is_open = sockets.register(&connection);
+    limited(upgrade, bytes_max).on_upgrade(async move |socket| {
+        let serving = web.xmpp.serve_web(socket, connection);
+        sockets.ended.run_until_cancelled(serving).await;
+        drop(is_open);
+    })
+}
+
+/// Limits a WebSocket to messages of `bytes_max`, and to small buffers.
+fn limited(upgrade: WebSocketUpgrade, bytes_max: usize) -> WebSocketUpgrade {
+    upgrade
+        .max_message_size(bytes_max)
+        .max_frame_size(bytes_max)
+        .read_buffer_size(SOCKET_BUFFER_BYTES)
+        .write_buffer_size(SOCKET_BUFFER_BYTES)
+}
+
+/// The relation of the link to the WebSocket (XEP-0156).
+const RELATION: &str = "urn:xmpp:alt-connections:websocket";
+/// Clients on pages of other hosts may ask, too.
+const FOR_ALL: (HeaderName, &str) = (header::ACCESS_CONTROL_ALLOW_ORIGIN, "*");
+
+async fn host_meta(State(web): State<Web>, headers: HeaderMap) -> impl IntoResponse {
+    let address = public_url::websocket(&web.gate.context.config, &headers, WEBSOCKET);
+    let text = format!(
+        "<?xml version='1.0' encoding='utf-8'?>\n<XRD xmlns='http://docs.oasis-open.org/ns/xri/xrd-1.0'>\
+         <Link rel='{RELATION}' href='{address}'/></XRD>\n"
+    );
+    (
+        [(header::CONTENT_TYPE, "application/xrd+xml"), FOR_ALL],
+        text,
+    )
+}
+
+async fn host_meta_json(State(web): State<Web>, headers: HeaderMap) -> impl IntoResponse {
+    let address = public_url::websocket(&web.gate.context.config, &headers, WEBSOCKET);
+    (
+        [FOR_ALL],
+        Json(json!({"links": [{"rel": RELATION, "href": address}]})),
+    )
+}

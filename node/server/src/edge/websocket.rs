@@ -1,0 +1,145 @@
+//! The native protocol over a WebSocket, for browsers: each binary message is one frame.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::ws::{Message, WebSocket};
+use futures::{SinkExt as _, StreamExt as _};
+use prost::Message as _;
+use roost_base::config;
+use roost_cluster::listener::{Connection, KEEP_ALIVE_INTERVAL};
+use roost_cluster::router::client_errors;
+use roost_messaging::session::{Broken, Sessions};
+use roost_proto::v1::{ClientFrame, Code};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::client_port::KEEP_ALIVE_TIMEOUT;
+
+/// Maximum size of the first frame, which strangers may send.
+const HELLO_BYTES_MAX: usize = 4 * 1024;
+
+/// What a frame may have besides two bodies.
+const OVERHEAD_BYTES: usize = 64 * 1024;
+
+/// Returns the maximum size of a client's frame. A larger frame ends the session; a smaller one
+/// with too large a body is only rejected. Each session can hold this much in its read buffer.
+pub(crate) fn bytes_max(queue: &config::Queue) -> usize {
+    queue.body_bytes_max as usize * 2 + OVERHEAD_BYTES
+}
+
+/// Serves a session until one side ends it, or `ended` is cancelled. A client that answers no ping, or does not read, is cut off.
+pub(super) async fn serve(
+    socket: WebSocket,
+    sessions: &Arc<Sessions>,
+    mut connection: Connection,
+    ended: CancellationToken,
+) {
+    connection.is_page = true;
+    let (mut out, incoming) = socket.split();
+    let heard = Arc::new(Notify::new());
+    let hears = Arc::clone(&heard);
+    let mut bytes_max = HELLO_BYTES_MAX;
+    let incoming = incoming.filter_map(move |message| {
+        hears.notify_one();
+        let frame = decode(message.ok(), bytes_max);
+        if frame.is_some() {
+            bytes_max = usize::MAX;
+        }
+        std::future::ready(frame)
+    });
+    // The session is a task of its own, which would read on.
+    let incoming = Box::pin(incoming.take_until(ended.cancelled_owned()));
+    let mut frames = sessions.spawn(incoming, connection);
+    let silence = sleep(KEEP_ALIVE_INTERVAL);
+    let mut silence = std::pin::pin!(silence);
+    let mut is_asked = false;
+    loop {
+        let message = tokio::select! {
+            frame = frames.next() => match frame {
+                Some(frame) => Message::Binary(frame.encode_to_vec().into()),
+                None => break,
+            },
+            () = heard.notified() => {
+                is_asked = false;
+                silence.as_mut().reset(Instant::now() + KEEP_ALIVE_INTERVAL);
+                continue;
+            }
+            () = &mut silence => {
+                if std::mem::replace(&mut is_asked, true) {
+                    return;
+                }
+                silence.as_mut().reset(Instant::now() + KEEP_ALIVE_TIMEOUT);
+                Message::Ping(bytes::Bytes::new())
+            }
+        };
+        let sent = timeout(KEEP_ALIVE_TIMEOUT, out.send(message)).await;
+        if !matches!(sent, Ok(Ok(()))) {
+            return;
+        }
+    }
+    drop(timeout(CLOSE_WITHIN, out.close()).await);
+}
+
+/// Time limit for the last message to a client that may not read.
+const CLOSE_WITHIN: Duration = Duration::from_secs(2);
+
+/// `None` for messages that carry no frame.
+fn decode(message: Option<Message>, bytes_max: usize) -> Option<Result<ClientFrame, Broken>> {
+    let invalid = |why: &str| Err(Broken::Frame(client_errors::last(Code::Invalid, why)));
+    Some(match message {
+        Some(Message::Ping(_) | Message::Pong(_)) => return None,
+        Some(Message::Binary(bytes)) if bytes.len() > bytes_max => {
+            invalid("the first frame must be a hello")
+        }
+        // The decoder's message may contain bytes of the frame, so the client gets another one.
+        Some(Message::Binary(bytes)) => {
+            ClientFrame::decode(bytes).or_else(|_| invalid("this is no frame"))
+        }
+        Some(Message::Text(_)) => invalid("frames are binary messages"),
+        Some(Message::Close(_)) | None => Err(Broken::Connection),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use roost_proto::v1::client_frame::Frame;
+    use roost_proto::v1::{Hello, Ping};
+
+    use super::*;
+
+    fn code(message: Message, bytes_max: usize) -> Option<Code> {
+        match decode(Some(message), bytes_max) {
+            Some(Err(Broken::Frame(error))) => Some(error.code()),
+            _ => None,
+        }
+    }
+
+    #[test]
+    fn a_message_carries_a_frame_or_ends_the_session_with_a_reason() {
+        let ping = ClientFrame {
+            frame: Some(Frame::Ping(Ping { nonce: 7 })),
+        };
+        let bytes = Message::Binary(ping.encode_to_vec().into());
+        assert_eq!(decode(Some(bytes), 100), Some(Ok(ping)));
+        assert_eq!(code(Message::text("<open/>"), 100), Some(Code::Invalid));
+        assert_eq!(
+            code(Message::Binary(vec![7; 9].into()), 100),
+            Some(Code::Invalid)
+        );
+        assert_eq!(decode(Some(Message::Ping(vec![].into())), 100), None);
+        assert_eq!(decode(None, 100), Some(Err(Broken::Connection)));
+    }
+
+    #[test]
+    fn a_stranger_sends_no_large_frame() {
+        let hello = Frame::Hello(Hello {
+            client: "x".repeat(HELLO_BYTES_MAX),
+            ..Hello::default()
+        });
+        let hello = ClientFrame { frame: Some(hello) };
+        let bytes = Message::Binary(hello.encode_to_vec().into());
+        assert_eq!(code(bytes, HELLO_BYTES_MAX), Some(Code::Invalid));
+    }
+}

@@ -1,0 +1,309 @@
+//! This build reads what the builds before it have written, and computes the same bytes from it.
+//!
+//! `tests/golden/level-N` has a log with commands of every kind, the outcomes and states that follow from it, a snapshot, frames, and
+//! the fields of all messages. The directory of the newest level is written once, when it is missing. Never change a released one.
+
+#![allow(clippy::unwrap_used)]
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::mem::discriminant;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message;
+use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
+use rand::rngs::SmallRng;
+use rand::{RngCore as _, SeedableRng as _};
+use roost_base::types::ReplicaId;
+use roost_base::versions::{FEATURE_LEVEL, FEATURE_LEVEL_MIN};
+use roost_cluster::raft::Import;
+use roost_cluster::raft::fuzzing::{raft_messages, raft_values};
+use roost_cluster::replica::proposal;
+use roost_cluster::testing;
+use roost_cluster::testing::SHARD;
+use roost_proto::storage::Batch;
+use roost_proto::{peer, v1};
+use roost_state::command_generator;
+use roost_state::meta::MetaShard;
+use roost_state::shard::read::Reader;
+use roost_state::shard::{Machine, Txn};
+use roost_state::storage::keys::{Home, home_range};
+use roost_state::storage::memory::MemoryStore;
+use roost_state::storage::{Batch as Writes, Column, Read as _, Store as _};
+
+const COMMANDS: usize = 1_500;
+const HOME: Home = Home {
+    replica: ReplicaId(1),
+    generation: 0,
+};
+
+/// The recording of one feature level. Each file is a list of byte strings.
+struct Recording(PathBuf);
+
+impl Recording {
+    fn read(&self, name: &str) -> Vec<Bytes> {
+        let (mut bytes, mut parts) = (
+            Bytes::from(fs::read(self.0.join(name)).unwrap()),
+            Vec::new(),
+        );
+        while !bytes.is_empty() {
+            let length = prost::decode_length_delimiter(&mut bytes).unwrap();
+            parts.push(bytes.split_to(length));
+        }
+        parts
+    }
+
+    fn write(&self, name: &str, parts: &[Bytes]) {
+        let mut bytes = Vec::new();
+        for part in parts {
+            prost::encode_length_delimiter(part.len(), &mut bytes).unwrap();
+            bytes.extend_from_slice(part);
+        }
+        fs::write(self.0.join(name), bytes).unwrap();
+    }
+
+    fn expect(&self, name: &str, parts: &[Bytes]) {
+        let recorded = self.read(name);
+        let different = recorded.iter().zip(parts).position(|(old, new)| old != new);
+        let file = self.0.join(name);
+        assert!(
+            different.is_none() && recorded.len() == parts.len(),
+            "{}: this build computes other bytes, first in part {different:?}; see \"Changing a format\" in CONTRIBUTING.md",
+            file.display()
+        );
+    }
+
+    async fn record(&self) {
+        fs::create_dir_all(&self.0).unwrap();
+        let mut bytes = vec![0; 1 << 20];
+        SmallRng::seed_from_u64(1).fill_bytes(&mut bytes);
+        let log = command_generator::log(&bytes, COMMANDS);
+        let mut rest = &log[..];
+        let batches = std::iter::from_fn(|| command_generator::next_batch(&mut rest, 8));
+        let log: Vec<Bytes> = batches.map(|batch| batch.encode_to_vec().into()).collect();
+        self.write("log", &log);
+        for (name, parts) in computed(&log) {
+            self.write(name, &parts);
+        }
+        let group = testing::leader().await;
+        for batch in log {
+            group.propose(batch).await.unwrap();
+        }
+        let mut export = group.export().unwrap();
+        let chunks: Vec<Bytes> = std::iter::from_fn(|| export.next_chunk().unwrap()).collect();
+        self.write("snapshot", &chunks);
+        let fields: Vec<String> = fields().into_iter().map(|field| field + "\n").collect();
+        fs::write(self.0.join("fields.txt"), fields.concat()).unwrap();
+    }
+
+    fn check(&self) {
+        let log = self.read("log");
+        for (name, parts) in computed(&log) {
+            self.expect(name, &parts);
+        }
+
+        let store = Arc::new(MemoryStore::new());
+        let mut import = Import::new(store.clone(), SHARD, HOME.replica).unwrap();
+        for chunk in self.read("snapshot") {
+            import.accept(chunk).unwrap();
+        }
+        let digest = |store: &MemoryStore| Reader::new(store, HOME).digest().unwrap();
+        let replayed = replay(&command_generator::machine(), &log).0;
+        assert_eq!(
+            digest(&store),
+            digest(&replayed),
+            "the snapshot gives another state"
+        );
+
+        let (recorded, now) = (
+            fs::read_to_string(self.0.join("fields.txt")).unwrap(),
+            fields(),
+        );
+        let gone: Vec<&str> = recorded
+            .lines()
+            .filter(|line| !now.contains(*line))
+            .collect();
+        assert!(
+            gone.is_empty(),
+            "older programs and clients use these: {gone:#?}"
+        );
+    }
+}
+
+/// The state after a log, and the outcomes of its commands.
+fn replay(machine: &dyn Machine, log: &[Bytes]) -> (MemoryStore, Vec<Bytes>) {
+    let (store, mut outcomes) = (MemoryStore::new(), Vec::new());
+    for batch in log {
+        let mut txn = Txn::new(&store, HOME);
+        let applied = machine.apply(&mut txn, &Batch::decode(batch.clone()).unwrap());
+        store.write(Writes(txn.into_ops())).unwrap();
+        outcomes.extend(applied.unwrap().outcomes.iter().map(encoded));
+    }
+    (store, outcomes)
+}
+
+/// Everything that must stay the same, by the name of its file.
+fn computed(log: &[Bytes]) -> [(&'static str, Vec<Bytes>); 6] {
+    let rows = |store: MemoryStore| {
+        let rows = store
+            .scan(Column::State, home_range(HOME))
+            .map(Result::unwrap);
+        rows.flat_map(|(key, value)| [key, value]).collect()
+    };
+    let (user, user_outcomes) = replay(&command_generator::machine(), log);
+    let (meta, meta_outcomes) = replay(&MetaShard, log);
+    let raft = raft_values().into_iter().chain(raft_messages());
+    [
+        ("user-outcomes", user_outcomes),
+        ("user-rows", rows(user)),
+        ("meta-outcomes", meta_outcomes),
+        ("meta-rows", rows(meta)),
+        ("raft", raft.map(Bytes::from).collect()),
+        ("frames", frames()),
+    ]
+}
+
+fn encoded(message: &impl Message) -> Bytes {
+    message.encode_to_vec().into()
+}
+
+/// A message on its way: from its sender, to its leader, and to its recipient.
+fn frames() -> Vec<Bytes> {
+    let send = v1::client_frame::Frame::Send(v1::Send {
+        id: "m1".to_owned(),
+        to: "bob".to_owned(),
+        chain: 1,
+        position: 1,
+        kind: v1::Kind::Text.into(),
+        body: Bytes::from_static(b"Hello"),
+        ..v1::Send::default()
+    });
+    let propose =
+        peer::shard_request::Request::Propose(proposal::encode(testing::messages("bob", 1..=1)));
+    let request = peer::request::Request::Shard(peer::ShardRequest {
+        shard: 1,
+        request: Some(propose),
+        ..peer::ShardRequest::default()
+    });
+    let call = peer::message::Message::Call(peer::Call {
+        id: 1,
+        deadline_ms: 1_000,
+        request: Some(peer::Request {
+            request: Some(request),
+        }),
+    });
+    let entries = v1::server_frame::Frame::Entries(v1::Entries {
+        incarnation: 1,
+        skipped: vec![v1::Range { first: 1, last: 2 }],
+        ..v1::Entries::default()
+    });
+    vec![
+        encoded(&v1::ClientFrame { frame: Some(send) }),
+        encoded(&peer::Frame {
+            messages: vec![peer::Message {
+                message: Some(call),
+            }],
+        }),
+        encoded(&v1::ServerFrame {
+            frame: Some(entries),
+        }),
+    ]
+}
+
+/// A line for each field, value and call of all `.proto` files. New ones may come, but none may change or go.
+fn fields() -> BTreeSet<String> {
+    let mut lines = BTreeSet::new();
+    for file in FileDescriptorSet::decode(roost_proto::DESCRIPTORS)
+        .unwrap()
+        .file
+    {
+        describe(
+            file.package(),
+            &file.message_type,
+            &file.enum_type,
+            &mut lines,
+        );
+        for (service, call) in file
+            .service
+            .iter()
+            .flat_map(|it| it.method.iter().map(move |call| (it, call)))
+        {
+            let streams = (call.client_streaming(), call.server_streaming());
+            let name = format!("{}.{}.{}", file.package(), service.name(), call.name());
+            lines.insert(format!(
+                "{name} {} {} {streams:?}",
+                call.input_type(),
+                call.output_type()
+            ));
+        }
+    }
+    lines
+}
+
+fn describe(
+    scope: &str,
+    messages: &[DescriptorProto],
+    enums: &[EnumDescriptorProto],
+    lines: &mut BTreeSet<String>,
+) {
+    for message in messages {
+        let scope = format!("{scope}.{}", message.name());
+        for field in &message.field {
+            let kind = format!(
+                "{:?} {:?}{}",
+                field.label(),
+                field.r#type(),
+                field.type_name()
+            );
+            lines.insert(format!(
+                "{scope}.{} = {} {kind}",
+                field.name(),
+                field.number()
+            ));
+        }
+        describe(&scope, &message.nested_type, &message.enum_type, lines);
+    }
+    for (list, value) in enums
+        .iter()
+        .flat_map(|it| it.value.iter().map(move |value| (it, value)))
+    {
+        lines.insert(format!(
+            "{scope}.{}.{} = {}",
+            list.name(),
+            value.name(),
+            value.number()
+        ));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_recorded_logs_give_the_same_bytes() {
+    let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
+    let of = |level| Recording(directory.join(format!("level-{level}")));
+    let newest = of(FEATURE_LEVEL);
+    if !newest.0.exists() {
+        newest.record().await;
+        panic!(
+            "{} was missing and is recorded now: commit it",
+            newest.0.display()
+        );
+    }
+    (FEATURE_LEVEL_MIN..=FEATURE_LEVEL).for_each(|level| of(level).check());
+
+    let batches = newest
+        .read("log")
+        .into_iter()
+        .map(|it| Batch::decode(it).unwrap());
+    let logged = batches
+        .flat_map(|batch| batch.commands)
+        .filter_map(|it| it.command);
+    let logged: Vec<_> = logged.map(|kind| discriminant(&kind)).collect();
+    for kind in command_generator::kinds() {
+        assert!(
+            logged.contains(&discriminant(&kind)),
+            "a new command needs a new feature level: {kind:?}"
+        );
+    }
+}

@@ -1,0 +1,13 @@
+//! A complete Roost node: its listeners, startup and shutdown, the canary, and backups.
+//!
+//! To learn the code, start with `docs/MESSAGE_PATH.md`, which follows one message through all
+//! crates.
+
+pub mod backup;
+mod canary;
+pub mod edge;
+#[cfg(test)]
+mod golden_logs;
+pub mod node;
+#[cfg(test)]
+mod reference;

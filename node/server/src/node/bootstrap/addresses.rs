@@ -1,0 +1,181 @@
+//! The addresses of the other nodes, even after they have changed.
+//!
+//! The meta shard records every node's addresses, and a node whose address changed updates its record (`controller`). But
+//! to do that, the node must first be reachable, and all nodes may have moved at the same time. So a node that starts first
+//! introduces itself at all addresses where other nodes may be: the recorded ones and those of `cluster.initial_nodes`. It
+//! does so before it opens any replica. Both sides note each other's address, if both are in this cluster. The node repeats
+//! this until it has heard of every other node.
+//!
+//! An announced address is tried before the recorded one, but does not replace it. A link names the node that it wants,
+//! so an outdated address costs only one failed attempt.
+//!
+//! # Nodes that have missed something
+//!
+//! A node that was off or cut off may know only nodes that have left since, and refuses the present ones. A founder's host may
+//! start again with an empty disk, and would create a second cluster. So a running node goes on introducing itself at each
+//! address where it reaches no node of its cluster: those of silent nodes, and the founding addresses. A node that was called by
+//! one with a newer state asks that one for it. Such a state only helps to find the cluster: before a node deletes a replica or
+//! changes the members of a shard, it reads the state from the meta shard.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use roost_base::telemetry::Throttle;
+use roost_base::types::NodeId;
+use roost_cluster::peer::grpc::FoundingError;
+use roost_proto::peer::Introduction;
+use roost_proto::storage::Plan;
+use roost_state::storage;
+use tokio::sync::watch;
+
+use super::{Founding, round};
+
+/// Time limit for an answer, which takes four round trips with TLS. A node that accepts connections but does not answer delays
+/// this node's start by this time, a dead host by less.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+/// Interval between introductions to nodes that do not answer.
+const ROUND: Duration = Duration::from_secs(1);
+/// How many nodes, on average, call a founding address without a node in each round. In a large cluster the nodes take turns.
+const CALLERS: usize = 3;
+
+impl Founding {
+    /// The addresses at which a node may listen for other nodes, the likeliest first.
+    pub(crate) fn addresses_of(&self, node: NodeId) -> Vec<String> {
+        let placement = self.context.placement();
+        let recorded = placement.nodes().get(&node);
+        let recorded = recorded.map(|node| node.peer_address.clone());
+        let mut addresses: Vec<String> = self.heard(node).into_iter().chain(recorded).collect();
+        addresses.dedup();
+        addresses
+    }
+
+    /// Introduces this node at all known addresses, and notes the nodes that answer.
+    ///
+    /// # Errors
+    /// When another process runs on a copy of this node's data directory, this node's store is an old copy, or this node has
+    /// left the cluster.
+    pub(crate) async fn greet(&self) -> anyhow::Result<()> {
+        self.greet_at(self.everywhere()).await
+    }
+
+    pub(super) async fn greet_at(&self, addresses: BTreeSet<String>) -> anyhow::Result<()> {
+        let answers = self.ask(addresses, ANSWER_WITHIN).await;
+        for (address, answer) in &answers {
+            match answer {
+                Ok(answer) => self.check_foreign(address, Some(&answer.cluster_id)),
+                Err(FoundingError::Stranger { .. }) => self.check_foreign(address, None),
+                Err(FoundingError::NoConnection { .. } | FoundingError::Refused { .. }) => {}
+            }
+        }
+        let answers = answers.iter();
+        let answers =
+            answers.filter_map(|(address, answer)| Some((address, answer.as_ref().ok()?)));
+        for (address, answer) in answers.clone() {
+            round::check_copy(&self.introduction(), address, answer)?;
+            round::check_member(answer)?;
+        }
+        for (address, answer) in answers {
+            self.hear(address, answer)?;
+        }
+        Ok(())
+    }
+
+    /// Introduces this node at the addresses of all nodes that it does not reach, until this node has left the cluster. `lost`
+    /// are the nodes to which no link opens.
+    ///
+    /// # Errors
+    /// When a node that was silent until now knows that this node's store is an old copy.
+    pub(crate) async fn look_for_others(
+        &self,
+        lost: watch::Receiver<BTreeSet<NodeId>>,
+    ) -> anyhow::Result<()> {
+        static REFUSED: Throttle = Throttle::new();
+        while !self.context.placement().has_left(self.context.me) {
+            tokio::time::sleep(ROUND).await;
+            self.report_foreign();
+            let silent = self.silent_addresses(&lost.borrow());
+            match self.greet_at(silent).await {
+                Err(error) if error.is::<storage::Error>() => return Err(error),
+                Err(error) => {
+                    if REFUSED.count().is_some() {
+                        tracing::warn!(%error, "another node refuses this one");
+                    }
+                }
+                Ok(()) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// The address that a node of this cluster has announced for other nodes.
+    fn heard(&self, node: NodeId) -> Option<String> {
+        self.heard.lock().get(&node).cloned()
+    }
+
+    /// Takes over what the other node knows of the cluster, and notes its address, if it belongs to this cluster.
+    ///
+    /// # Errors
+    /// [`storage::Error::Corrupt`] when the other node knows that this node's store is an old copy.
+    fn hear(&self, address: &str, answer: &Introduction) -> anyhow::Result<()> {
+        let cluster = |plan: &Option<Plan>| plan.as_ref().map(|plan| plan.cluster_id.clone());
+        if cluster(&answer.plan) != cluster(&self.plan.borrow()) {
+            return Ok(());
+        }
+        if let Some(newer) = &answer.cluster {
+            self.context.learn(newer);
+        }
+        let node = answer.node.clone().unwrap_or_default();
+        let id = NodeId::parse(&node.id).ok();
+        let Some(id) = id.filter(|id| self.is_of_this_cluster(*id)) else {
+            return Ok(());
+        };
+        if let Err(reason) = round::check_versions(answer) {
+            tracing::warn!(
+                address,
+                reason,
+                "a node of this cluster cannot work with this one"
+            );
+        }
+        self.context
+            .ages
+            .check_own(answer.remembered.unwrap_or_default())?;
+        self.note(id, node.peer_address);
+        Ok(())
+    }
+
+    /// All known addresses except this node's own. If this node's address changed, the recorded one is included,
+    /// because a copy of this node may answer there.
+    fn everywhere(&self) -> BTreeSet<String> {
+        let placement = self.context.placement();
+        let recorded = placement
+            .nodes()
+            .values()
+            .map(|node| node.peer_address.clone());
+        let own = &self.context.record.peer_address;
+        let everywhere = recorded.chain(self.founders());
+        everywhere.filter(|address| address != own).collect()
+    }
+
+    /// The addresses at which this node reaches no node of its cluster, and the address of a node that knows more than this one.
+    pub(super) fn silent_addresses(&self, lost: &BTreeSet<NodeId>) -> BTreeSet<String> {
+        let placement = self.context.placement();
+        let others = placement.nodes().keys().copied();
+        let others = others.filter(|node| *node != self.context.me);
+        let (present, silent): (Vec<NodeId>, Vec<NodeId>) =
+            others.partition(|node| self.heard(*node).is_some() && !lost.contains(node));
+        let addresses = |nodes: Vec<NodeId>| nodes.into_iter().flat_map(|id| self.addresses_of(id));
+        let mut wanted: BTreeSet<String> = addresses(silent).collect();
+        if rand::random_range(0..placement.nodes().len().max(1)) < CALLERS {
+            wanted.extend(self.founders());
+            let plan = self.plan.borrow();
+            let founded = plan.iter().flat_map(|plan| &plan.nodes);
+            wanted.extend(founded.map(|node| node.peer_address.clone()));
+        }
+        for known in addresses(present) {
+            wanted.remove(&known);
+        }
+        wanted.extend(self.caller.lock().take());
+        wanted.remove(&self.context.record.peer_address);
+        wanted
+    }
+}

@@ -1,0 +1,207 @@
+//! Decides what follows from the answers of one round of introductions. Pure functions.
+
+use std::collections::BTreeSet;
+
+use anyhow::bail;
+use roost_base::auth::AdminToken;
+use roost_base::{config, versions};
+use roost_cluster::peer::grpc::FoundingError;
+use roost_proto::peer::Introduction;
+use roost_proto::storage::{ClusterState, NodeRecord, Plan};
+
+/// The decision after one round.
+pub(super) enum Round {
+    /// Join a cluster that knows this node.
+    Join(Box<Joined>),
+    /// Create the cluster: all nodes are empty and have the same settings, and this node is the first.
+    Create(Vec<NodeRecord>),
+    /// Wait, for this reason.
+    Wait(String),
+}
+
+/// What a node of the cluster tells a new one.
+pub(super) struct Joined {
+    /// The plan that the cluster was created with.
+    pub(super) plan: Plan,
+    /// Its state now.
+    pub(super) cluster: ClusterState,
+    pub(super) token: AdminToken,
+}
+
+/// Decides by the answers to `mine`, in the order of their addresses. They are from the founding nodes, and from a node that
+/// has called this one.
+///
+/// # Errors
+/// Settings that can never match, a copied data directory, or another cluster than the one that this node belonged to.
+pub(super) fn judge(
+    mine: &Introduction,
+    answers: Vec<(String, Result<Introduction, FoundingError>)>,
+) -> anyhow::Result<Round> {
+    let answered = || {
+        let answers = answers.iter();
+        answers.filter_map(|(address, answer)| Some((address, answer.as_ref().ok()?)))
+    };
+    for (address, answer) in answered() {
+        check_copy(mine, address, answer)?;
+        if let Err(reason) = check_versions(answer) {
+            return wait(format!("the node at {address}: {reason}"));
+        }
+    }
+    let members = answered().filter(|(_, answer)| answer.plan.is_some());
+    // A node that does not know this one yet may answer beside one that does.
+    if let Some((address, answer)) = members.max_by_key(|(_, answer)| answer.cluster.is_some()) {
+        return join(mine, address, answer);
+    }
+    let refuses = |answer: &Result<_, _>| matches!(answer, Err(FoundingError::Stranger { .. }));
+    if let Some((address, _)) = answers.iter().find(|(_, answer)| refuses(answer)) {
+        return wait(format!(
+            "the node at {address} has another token in cluster.tokens"
+        ));
+    }
+    if !mine.cluster_id.is_empty() {
+        return wait(format!(
+            "rebuilding: no node of cluster.initial_nodes that knows cluster {} answers. Start the other nodes. If \
+             there is none, or all of them say this, no store is left in use: delete nothing, the stores set aside are kept, and see \"All \
+             nodes are damaged\" in docs/RUNBOOK.md",
+            mine.cluster_id
+        ));
+    }
+    let own = mine.node.as_ref().map(|node| &node.peer_address);
+    if !own.is_some_and(|own| mine.initial_nodes.contains(own)) {
+        return wait(
+            "this node's address is not in cluster.initial_nodes, so it joins the cluster of those nodes; none of them \
+             belongs to a cluster and answers",
+        );
+    }
+    let mut founders = answers;
+    founders.retain(|(address, _)| mine.initial_nodes.contains(address));
+    for (address, answer) in &founders {
+        if let Err(reason) = check_founder(mine, answer.as_ref().ok()) {
+            return wait(format!("the node at {address} {reason}"));
+        }
+    }
+    create(
+        mine,
+        founders
+            .into_iter()
+            .filter_map(|(_, answer)| answer.ok()?.node),
+    )
+}
+
+fn wait(why: impl Into<String>) -> anyhow::Result<Round> {
+    Ok(Round::Wait(why.into()))
+}
+
+/// A cluster exists, and the node at `address` belongs to it.
+fn join(mine: &Introduction, address: &str, answer: &Introduction) -> anyhow::Result<Round> {
+    let Some(plan) = answer.plan.clone() else {
+        bail!("the node at {address} belongs to no cluster");
+    };
+    let theirs = &plan.cluster_id;
+    if !mine.cluster_id.is_empty() && mine.cluster_id != *theirs {
+        bail!(
+            "the node at {address} belongs to cluster {theirs}, and this one to {}",
+            mine.cluster_id
+        );
+    }
+    check_member(answer)?;
+    settings_of(mine).check_fixed(plan.shards, plan.replication_factor)?;
+    match &answer.cluster {
+        Some(cluster) => Ok(Round::Join(Box::new(Joined {
+            token: AdminToken::parse(&answer.admin_token)?,
+            cluster: cluster.clone(),
+            plan,
+        }))),
+        None => wait(format!(
+            "the node joins cluster {theirs}: {}",
+            answer.waits_for
+        )),
+    }
+}
+
+/// # Errors
+/// This node has left the cluster of the node that gave this answer.
+pub(super) fn check_member(answer: &Introduction) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        !answer.has_left,
+        "this node has left its cluster, or its disk counts as lost, so the cluster never admits it again; delete its data \
+         directory to let it join as a new node"
+    );
+    Ok(())
+}
+
+/// Checks that a cluster can be created with the node that gave this answer.
+///
+/// # Errors
+/// What is in the way, as the rest of a sentence about that node.
+fn check_founder(mine: &Introduction, answer: Option<&Introduction>) -> Result<(), String> {
+    let answer = answer.ok_or("does not answer")?;
+    // The data directory of that node may be all that is left of its cluster.
+    if !answer.cluster_id.is_empty() {
+        return Err(format!(
+            "belongs to cluster {} and has lost its store; no new cluster is created with it",
+            answer.cluster_id
+        ));
+    }
+    let settings = |of: &Introduction| (settings_of(of).founding(), of.initial_nodes.clone());
+    if settings(answer) == settings(mine) {
+        Ok(())
+    } else {
+        Err(
+            "has other settings in [cluster]: shards, replication_factor and initial_nodes must be the same on all"
+                .to_owned(),
+        )
+    }
+}
+
+/// The settings of a node that are fixed when a cluster is created.
+pub(super) fn settings_of(node: &Introduction) -> config::Cluster {
+    config::Cluster {
+        shards: node.shards,
+        replication_factor: node.replication_factor,
+        ..config::Cluster::default()
+    }
+}
+
+/// All nodes can create the cluster. The first one does.
+fn create(mine: &Introduction, nodes: impl Iterator<Item = NodeRecord>) -> anyhow::Result<Round> {
+    let nodes: Vec<NodeRecord> = nodes.collect();
+    let distinct: BTreeSet<&str> = nodes.iter().map(|node| node.id.as_str()).collect();
+    if distinct.len() < nodes.len() {
+        return wait("two addresses in cluster.initial_nodes lead to the same node");
+    }
+    match nodes.first() {
+        Some(first) if first.id == id_of(mine) => Ok(Round::Create(nodes)),
+        Some(first) => wait(format!("node {} creates the cluster", first.name)),
+        None => bail!("cluster.initial_nodes names no node"),
+    }
+}
+
+fn id_of(introduction: &Introduction) -> &str {
+    let node = introduction.node.as_ref();
+    node.map_or("", |node| &node.id)
+}
+
+/// # Errors
+/// A copied data directory: the answer has this node's id, but is from another process.
+pub(super) fn check_copy(
+    mine: &Introduction,
+    address: &str,
+    answer: &Introduction,
+) -> anyhow::Result<()> {
+    if id_of(answer) == id_of(mine) && answer.instance != mine.instance {
+        bail!(
+            "the node at {address} runs on a copy of this data directory; each node needs its own"
+        );
+    }
+    Ok(())
+}
+
+/// Checks that this node and another one support a common feature level.
+///
+/// # Errors
+/// The reason why they do not.
+pub(super) fn check_versions(other: &Introduction) -> Result<(), String> {
+    let node = other.node.clone().unwrap_or_default();
+    versions::check_levels(node.feature_level_min, node.feature_level)
+}

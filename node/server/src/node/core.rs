@@ -1,0 +1,89 @@
+//! The part of a node that does not depend on files, sockets or the system clock: replicas, router, sessions, and the
+//! tasks that supervise them.
+//!
+//! [`run`](super::run) builds it on RocksDB, gRPC and the system clock. The simulation builds it on memory, with
+//! several nodes in one thread and many restarts of each, so that it tests the same wiring.
+
+use std::sync::Arc;
+
+use roost_cluster::context::NodeContext;
+use roost_cluster::controller;
+use roost_cluster::controller::Controller;
+use roost_cluster::peer::Links;
+use roost_cluster::replica::Replicas;
+use roost_cluster::router::peer_service::PeerService;
+use roost_cluster::router::{Router, outbox_relay};
+use roost_messaging::session::Sessions;
+use roost_proto::storage::Plan;
+
+use super::shutdown::DRAIN_MAX;
+use super::supervisor::{self, Supervisor};
+
+/// A node that belongs to a cluster. It does not serve clients or other nodes yet.
+pub struct Core {
+    /// The replicas on this node.
+    pub replicas: Arc<Replicas>,
+    /// Sends requests to every shard's leader.
+    pub router: Arc<Router>,
+    /// The sessions on this node.
+    pub sessions: Arc<Sessions>,
+    /// Answers other nodes.
+    pub service: Arc<PeerService>,
+}
+
+impl Core {
+    /// Opens the replicas on the disk and starts all tasks, which run until the node shuts down. `plan` is the one that the
+    /// cluster was created with.
+    ///
+    /// # Errors
+    /// A store that fails, or that another version wrote. A damaged replica is no error: it does not start, and is replaced.
+    pub async fn build(
+        context: Arc<NodeContext>,
+        links: Links,
+        plan: Plan,
+    ) -> anyhow::Result<Self> {
+        let replicas = Replicas::new(Arc::clone(&context), Arc::new(links.clone()));
+        let replicas = Arc::new(replicas);
+        let router = Arc::new(Router::new(Arc::clone(&replicas)));
+        let service = Arc::new(PeerService(Arc::clone(&router)));
+        links.serve_here(Arc::clone(&service) as Arc<_>);
+        supervisor::open_all(&replicas, &plan).await?;
+        context.spawn(outbox_relay::run(Arc::clone(&router)));
+        tokio::spawn(Controller::new(Arc::clone(&router), plan).run());
+        tokio::spawn(Supervisor::new(Arc::clone(&router)).run());
+        let sessions = Sessions::new(Arc::clone(&router));
+        context.spawn(Arc::clone(&sessions).even_out());
+        context.spawn(Arc::clone(&replicas).compare());
+        let limited = Arc::clone(&sessions);
+        context.follow_settings(move |config| {
+            limited.set_rates(&config.session);
+            let pace = limited.router.replicas.pace();
+            pace.set(config.raft.snapshot_bytes_per_second);
+        });
+        Ok(Self {
+            replicas,
+            sessions,
+            router,
+            service,
+        })
+    }
+
+    /// Refuses new sessions, transfers leaderships, and tells sessions which node to connect to.
+    pub async fn drain(&self) {
+        // Shards whose leadership was not transferred in time elect a new leader a moment later.
+        let _ = tokio::time::timeout(DRAIN_MAX, async {
+            tokio::join!(
+                self.sessions.drain(DRAIN_MAX),
+                controller::hand_over_all(&self.router)
+            )
+        })
+        .await;
+        // Close all at once, because each may wait for a sync.
+        let replicas = self.replicas.all();
+        let closed = replicas
+            .iter()
+            .map(|replica| self.replicas.close(replica.shard()));
+        futures::future::join_all(closed).await;
+        tracing::info!("drained");
+    }
+}

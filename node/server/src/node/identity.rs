@@ -1,0 +1,160 @@
+//! The node's identity, in a row of its store and in the file `identity` beside the store.
+//!
+//! The file is durable before any replica of the node votes or answers. So a node that lost its store knows that it had
+//! one: it rebuilds under the same node id, and never passes for a new node or for its former replicas. In a data
+//! directory without the file, no replica has answered anything yet.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Context as _, bail};
+use bytes::Bytes;
+use roost_base::types::NodeId;
+use roost_cluster::context::{NodeContext, Placement, system_wall_clock};
+use roost_cluster::rocks::crash_points;
+use roost_proto::storage::{KeptIdentity, NodeIdentity};
+use roost_state::placement::keeps_majority;
+use roost_state::storage;
+use roost_state::storage::keys::Key;
+use roost_state::storage::{Batch, Store, value};
+
+const NAME: &str = "identity";
+const UNFINISHED_NAME: &str = "identity.new";
+
+/// Writes the file for a node of this cluster, unless `known`, which is in the file now, is up to date.
+///
+/// # Errors
+/// I/O errors.
+pub(crate) fn keep(
+    data_dir: &Path,
+    me: NodeId,
+    cluster: &Placement,
+    known: Option<KeptIdentity>,
+) -> anyhow::Result<KeptIdentity> {
+    let is_replaceable = |shard| {
+        let copies = cluster.replicas(shard);
+        keeps_majority(copies, |(_, node)| *node == me)
+    };
+    let kept = KeptIdentity {
+        node: me.to_string(),
+        cluster_id: cluster.cluster_id.clone(),
+        is_replaceable: cluster.all_shards().all(is_replaceable),
+    };
+    if known.as_ref() != Some(&kept) {
+        write(data_dir, &kept)?;
+    }
+    Ok(kept)
+}
+
+/// Keeps the file up to date while the cluster changes.
+pub(crate) async fn follow(context: Arc<NodeContext>) {
+    let (data_dir, me) = (context.config.data_dir.clone(), context.me);
+    let mut placements = context.placements.subscribe();
+    let mut known = read(&data_dir).ok().flatten();
+    loop {
+        let (data_dir, before) = (data_dir.clone(), known.clone());
+        let cluster = Arc::clone(&placements.borrow_and_update());
+        let kept = tokio::task::spawn_blocking(move || keep(&data_dir, me, &cluster, before));
+        match kept.await {
+            Ok(Ok(kept)) => known = Some(kept),
+            Ok(Err(error)) => tracing::warn!(%error, "cannot update the file identity"),
+            Err(error) => tracing::warn!(%error, "the update of the file identity ended early"),
+        }
+        if placements.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Reads the store's identity row. A new store gets one: with the id of the node that lost its store, if there is one, and
+/// always with a new id of the store.
+///
+/// # Errors
+/// Errors of the store.
+pub(crate) fn of_store(
+    store: &dyn Store,
+    kept: Option<&KeptIdentity>,
+) -> Result<NodeIdentity, storage::Error> {
+    if let Some(identity) = value::get(store, &Key::Identity)? {
+        return Ok(identity);
+    }
+    let new_node = || NodeId::from_random(rand::random()).to_string();
+    let identity = NodeIdentity {
+        id: kept.map_or_else(new_node, |kept| kept.node.clone()),
+        created_ms: system_wall_clock()(),
+        store: rand::random(),
+    };
+    let mut batch = Batch::default();
+    batch.put_row(&Key::Identity, &identity);
+    store.write(batch)?;
+    crash_points::passed("the identity is written");
+    store.sync()?;
+    crash_points::passed("the identity is durable");
+    Ok(identity)
+}
+
+/// Reads the file, if there is one.
+///
+/// # Errors
+/// A file that cannot be read, is damaged, or was written by a newer version.
+pub(crate) fn read(data_dir: &Path) -> anyhow::Result<Option<KeptIdentity>> {
+    let path = data_dir.join(NAME);
+    let bytes = match fs::read(&path) {
+        Ok(bytes) => Bytes::from(bytes),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => {
+            return Err(error).with_context(|| format!("cannot read {}", path.display()));
+        }
+    };
+    match value::decode::<KeptIdentity>("identity", NAME.as_bytes(), bytes) {
+        Ok(kept) => Ok(Some(kept)),
+        // Not returned as a storage error, because the store itself may be intact.
+        Err(error) => bail!(
+            "{} holds this node's identity and cannot be used ({error}); if the store beside it is intact, remove the file, and \
+             it is written again",
+            path.display()
+        ),
+    }
+}
+
+/// Writes the file durably and atomically.
+fn write(data_dir: &Path, kept: &KeptIdentity) -> anyhow::Result<()> {
+    let (path, unfinished) = (data_dir.join(NAME), data_dir.join(UNFINISHED_NAME));
+    let write = || -> io::Result<()> {
+        let mut file = File::create(&unfinished)?;
+        file.write_all(&value::encode(NAME.as_bytes(), kept))?;
+        file.sync_all()?;
+        fs::rename(&unfinished, &path)?;
+        File::open(data_dir)?.sync_all()
+    };
+    write().with_context(|| format!("cannot write {}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[test]
+    fn an_identity_is_read_back_and_a_damaged_one_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(read(dir.path()).unwrap(), None);
+        let kept = KeptIdentity {
+            node: NodeId::from_random([7; 16]).to_string(),
+            cluster_id: "c".to_owned(),
+            is_replaceable: true,
+        };
+        // A crash may have left an unfinished file.
+        fs::write(dir.path().join(UNFINISHED_NAME), "torn").unwrap();
+        write(dir.path(), &kept).unwrap();
+        assert_eq!(read(dir.path()).unwrap(), Some(kept));
+        let path = dir.path().join(NAME);
+        let mut bytes = fs::read(&path).unwrap();
+        bytes[5] ^= 1;
+        fs::write(&path, bytes).unwrap();
+        assert!(read(dir.path()).unwrap_err().to_string().contains("remove"));
+    }
+}

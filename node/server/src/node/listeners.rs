@@ -1,0 +1,323 @@
+//! The node's listeners. They are bound before any other work, answer from the start, and serve once the node
+//! belongs to a cluster.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use roost_base::config::{Config, Forwarding};
+use roost_cluster::listener::{Bounds, Connection, Listener, Proxies, reachable};
+use roost_cluster::peer::LinkLimits;
+use roost_cluster::peer::server::Server;
+use roost_cluster::tls::public::Certificate;
+use roost_messaging::media::{Bucket, Media};
+use roost_messaging::service_handle::Gate;
+use roost_messaging::session::HELLO_TIMEOUT;
+use roost_proto::accounts::accounts_server::AccountsServer;
+use roost_proto::admin::admin_server::AdminServer;
+use roost_proto::v1::messaging_server::MessagingServer;
+use roost_xmpp::{Encryption, XmppServer};
+use tokio::task::JoinSet;
+use tonic::server::NamedService as _;
+use tonic::service::Routes;
+use tonic::service::interceptor::InterceptedService;
+use tonic_health::ServingStatus;
+use tonic_health::pb::health_server::{Health, HealthServer};
+use tonic_health::server::HealthReporter;
+
+use super::bootstrap::Founding;
+use super::core::Core;
+use super::fd_budget::Descriptors;
+use crate::edge::accounts::{ACCOUNT_BYTES_MAX, AccountsService};
+use crate::edge::admin::AdminService;
+use crate::edge::grpc::MessagingService;
+use crate::edge::{client_port, health, media, web_port, websocket};
+
+/// Largest request of an administrator. Such requests hold a few names.
+const REQUEST_BYTES_MAX: usize = 16 * 1024;
+
+/// The same for the standard services, whose requests hold one name. One connection may have many such calls open.
+const NAME_BYTES_MAX: usize = 1024;
+
+/// The name of server reflection.
+const REFLECTION: &str = "grpc.reflection.v1.ServerReflection";
+
+/// The protocol's name within TLS (XEP-0368).
+const XMPP: &str = "xmpp-client";
+
+/// Interval between readiness checks for the standard health service.
+const READINESS_TICK: Duration = Duration::from_millis(250);
+
+/// Time limit for connections to end when the node stops.
+const CLOSE_WITHIN: Duration = Duration::from_secs(2);
+
+/// The bound ports.
+pub(crate) struct Ports {
+    client: Listener,
+    /// A loopback port with the services of `client`, if `client` may require a PROXY protocol
+    /// header. The canary sends none.
+    canary: Option<Listener>,
+    /// The address at which the canary connects.
+    pub(crate) local_client: SocketAddr,
+    web: Listener,
+    xmpp: Listener,
+    /// Only with a certificate, or behind a proxy that terminates TLS.
+    xmpps: Option<Listener>,
+    peer: Listener,
+    http: health::Port,
+    admin: Listener,
+}
+
+impl Ports {
+    /// Binds all ports or none.
+    ///
+    /// # Errors
+    /// Names the port that is in use, and the setting that changes it.
+    pub(crate) fn bind(config: &Config, descriptors: &Descriptors) -> anyhow::Result<Self> {
+        let listen = &config.listen;
+        let client = bind("client", listen.client, descriptors.clients)?;
+        // Clients of all protocols share the files that there are for clients.
+        let (proxy, trusted) = (&config.proxy, config.proxy.trusted_networks()?);
+        let another = |port, address, forwarding| {
+            let listener = client.bind_another(address);
+            let listener = listener.with_context(|| failure(port, address))?;
+            anyhow::Ok(listener.behind(Proxies::new(&trusted, forwarding)))
+        };
+        let xmpps = config
+            .xmpps()
+            .map(|address| another("xmpps", address, proxy.xmpps));
+        let has_canary_port =
+            config.canary_interval_ms > 0 && proxy.client == Forwarding::ProxyProtocol;
+        let any_loopback_port = SocketAddr::new(listen.admin.ip(), 0);
+        let canary = has_canary_port.then(|| another("client", any_loopback_port, Forwarding::Off));
+        let canary = canary.transpose()?;
+        Ok(Self {
+            web: another("web", listen.web, proxy.web)?,
+            xmpp: another("xmpp", listen.xmpp, proxy.xmpp)?,
+            xmpps: xmpps.transpose()?,
+            local_client: reachable(canary.as_ref().unwrap_or(&client).address()?),
+            canary,
+            client: client.behind(Proxies::new(&trusted, proxy.client)),
+            peer: bind("peer", listen.peer, descriptors.peers)?,
+            http: {
+                let (address, connections_max) = (listen.http, descriptors.probes);
+                health::Port::bind(move || bind("http", address, connections_max))?
+            },
+            admin: bind("admin", listen.admin, descriptors.probes)?,
+        })
+    }
+}
+
+fn bind(
+    port: &'static str,
+    address: SocketAddr,
+    connections_max: usize,
+) -> anyhow::Result<Listener> {
+    let bounds = Bounds {
+        connections_max,
+        first_request_within: HELLO_TIMEOUT,
+    };
+    Listener::bind(port, address, bounds).with_context(|| failure(port, address))
+}
+
+fn failure(port: &str, address: SocketAddr) -> String {
+    format!("cannot listen on {address} (listen.{port}); is another process there?")
+}
+
+/// The listeners' tasks.
+pub(crate) struct Listeners {
+    pub(crate) peers: Server,
+    pub(crate) clients: Arc<Gate>,
+    tasks: JoinSet<()>,
+}
+
+impl Listeners {
+    /// Starts to answer on all ports. Until the node serves, clients and other nodes are told that it is not ready;
+    /// only introductions are answered. Clients are encrypted if there is a certificate for them.
+    pub(crate) async fn start(
+        ports: Ports,
+        founding: &Arc<Founding>,
+        certificate: Option<&Arc<Certificate>>,
+    ) -> Self {
+        let context = &founding.context;
+        let shutdown = &context.shutdown;
+        let clients = Arc::new(Gate::new(Arc::clone(context)));
+        let mut tasks = JoinSet::new();
+        let peers = Server::new(
+            Arc::clone(founding) as Arc<_>,
+            LinkLimits::default(),
+            shutdown.clone(),
+        );
+        let tls = Arc::clone(&founding.trust.server);
+        tasks.spawn(peers.clone().run(ports.peer, tls));
+
+        let (reporter, health_service) = tonic_health::server::health_reporter();
+        report_readiness(&reporter, false).await;
+        let (stopped, gate) = (shutdown.clone(), Arc::clone(&clients));
+        tasks.spawn(async move {
+            let follow = follow_readiness(&reporter, &gate);
+            stopped.run_until_cancelled(follow).await;
+        });
+        let admin_routes = admin_routes(&clients, health_service.clone());
+        let routes = client_routes(&clients, health_service);
+        let context = Arc::clone(context);
+        let tls = certificate.map(|certificate| certificate.server_config(&["h2"]));
+        if let Some(port) = ports.canary {
+            tasks.spawn(client_port::serve(
+                port,
+                routes.clone(),
+                tls.clone(),
+                shutdown.clone(),
+            ));
+        }
+        tasks.spawn(async move {
+            let stopping = context.shutdown.clone();
+            client_port::serve(ports.client, routes, tls, stopping).await;
+        });
+
+        let tls = |protocol| certificate.map(|certificate| certificate.server_config(&[protocol]));
+        let xmpp = XmppServer::new(Arc::clone(&clients));
+        let encryption = match tls(XMPP) {
+            Some(tls) => Encryption::Required(tls.into()),
+            None => Encryption::Offered(Arc::clone(&founding.trust.local).into()),
+        };
+        tasks.spawn(Arc::clone(&xmpp).serve(ports.xmpp, encryption));
+        if let Some(port) = ports.xmpps {
+            let encryption =
+                tls(XMPP).map_or(Encryption::Terminated, |tls| Encryption::Direct(tls.into()));
+            tasks.spawn(Arc::clone(&xmpp).serve(port, encryption));
+        }
+        let (gate, stopping) = (Arc::clone(&clients), shutdown.clone());
+        tasks.spawn(web_port::serve(
+            ports.web,
+            gate,
+            xmpp,
+            tls("http/1.1"),
+            stopping,
+        ));
+
+        let admin = client_port::serve(ports.admin, admin_routes, None, shutdown.clone());
+        tasks.spawn(admin);
+
+        ports.http.serve(Arc::clone(&clients), shutdown.clone());
+        Self {
+            peers,
+            clients,
+            tasks,
+        }
+    }
+
+    /// Starts to serve other nodes and clients.
+    pub(crate) fn serve(&self, core: &Core, bucket: Option<Bucket>) {
+        self.peers.serve(Arc::clone(&core.service) as Arc<_>);
+        let media = Media::new(Arc::clone(&core.sessions.limiter), bucket);
+        self.clients.open(Arc::clone(&core.sessions), media);
+        self.clients.context.health.joined();
+    }
+
+    /// Waits until the listeners have ended, but at most [`CLOSE_WITHIN`]: another node may keep its stream open.
+    pub(crate) async fn finish(mut self) {
+        let ended = async { while self.tasks.join_next().await.is_some() {} };
+        drop(tokio::time::timeout(CLOSE_WITHIN, ended).await);
+    }
+}
+
+fn client_routes(clients: &Arc<Gate>, health: HealthServer<impl Health>) -> Routes {
+    let frame_bytes_max = websocket::bytes_max(&clients.context.config.queue);
+    let messaging = MessagingServer::new(MessagingService::new(Arc::clone(clients)))
+        .max_decoding_message_size(frame_bytes_max);
+    let accounts = AccountsServer::new(AccountsService::new(Arc::clone(clients)))
+        .max_decoding_message_size(ACCOUNT_BYTES_MAX);
+    let names = [
+        MessagingServer::<MessagingService>::NAME,
+        AccountsServer::<AccountsService>::NAME,
+    ];
+    let files = media::routes(Arc::clone(clients), "");
+    let routes = Routes::from(files).add_service(messaging);
+    with_standard_services(routes.add_service(accounts), &names, health)
+}
+
+fn admin_routes(clients: &Arc<Gate>, health: HealthServer<impl Health>) -> Routes {
+    let admin = AdminServer::new(AdminService::new(Arc::clone(clients)))
+        .max_decoding_message_size(REQUEST_BYTES_MAX);
+    let names = [AdminServer::<AdminService>::NAME];
+    with_standard_services(Routes::new(admin), &names, health)
+}
+
+/// Adds the health service, and server reflection that lists the services with these names.
+fn with_standard_services(
+    routes: Routes,
+    names: &[&str],
+    health: HealthServer<impl Health>,
+) -> Routes {
+    let reflection = || {
+        let builder = tonic_reflection::server::Builder::configure()
+            .register_encoded_file_descriptor_set(roost_proto::CLIENT_DESCRIPTORS)
+            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET);
+        let standard = [tonic_health::pb::health_server::SERVICE_NAME, REFLECTION];
+        let names = names.iter().copied().chain(standard);
+        names.fold(
+            builder,
+            tonic_reflection::server::Builder::with_service_name,
+        )
+    };
+    let health = health.max_decoding_message_size(NAME_BYTES_MAX);
+    let compiled = "the descriptors were compiled with this program";
+    routes
+        .add_service(InterceptedService::new(health, asks))
+        .add_service(InterceptedService::new(
+            reflection()
+                .build_v1()
+                .expect(compiled)
+                .max_decoding_message_size(NAME_BYTES_MAX),
+            asks,
+        ))
+        // Older generic clients use this version.
+        .add_service(InterceptedService::new(
+            reflection()
+                .build_v1alpha()
+                .expect(compiled)
+                .max_decoding_message_size(NAME_BYTES_MAX),
+            asks,
+        ))
+        .prepare()
+}
+
+/// A call to a standard service counts as a valid request of its connection. The other services decide themselves which
+/// requests are valid.
+fn asks(request: tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status> {
+    Connection::of(request.extensions()).has_asked();
+    Ok(request)
+}
+
+/// Reports the node's readiness to the standard health service, at once when the node begins to stop.
+async fn follow_readiness(reporter: &HealthReporter, gate: &Gate) {
+    let mut reported = None;
+    loop {
+        // Each report goes to all watching clients, even if nothing has changed.
+        let ready = gate.readiness().is_ok();
+        if reported.replace(ready) != Some(ready) {
+            report_readiness(reporter, ready).await;
+        }
+        // A change of phase, such as the start of a drain, ends the wait early.
+        let _ = tokio::time::timeout(READINESS_TICK, gate.context.health.changed()).await;
+    }
+}
+
+/// Reports for the node as a whole, whose name is empty, and for each service that clients know.
+async fn report_readiness(reporter: &HealthReporter, ready: bool) {
+    let status = if ready {
+        ServingStatus::Serving
+    } else {
+        ServingStatus::NotServing
+    };
+    for service in [
+        "",
+        MessagingServer::<MessagingService>::NAME,
+        AccountsServer::<AccountsService>::NAME,
+        AdminServer::<AdminService>::NAME,
+    ] {
+        reporter.set_service_status(service, status).await;
+    }
+}

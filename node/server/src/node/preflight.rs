@@ -1,0 +1,47 @@
+//! Loads and validates everything that the config refers to, before the node opens its store.
+//!
+//! `roost doctor` runs the same code, so it rejects what a node would reject. Add new startup
+//! checks here. Nothing in this module may write to the host.
+
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use roost_base::config::Config;
+use roost_cluster::tls::public::Certificate;
+use roost_messaging::media::Bucket;
+use roost_messaging::{push, sms};
+
+use super::restore;
+
+/// The certificate, keys and external services that the config names.
+pub struct Resources {
+    pub certificate: Option<Arc<Certificate>>,
+    pub(super) sms_provider: Option<sms::Provider>,
+    pub(super) push_services: push::Services,
+    pub(super) bucket: Option<Bucket>,
+}
+
+/// Runs the startup checks.
+///
+/// # Errors
+/// The first reason why a node cannot start with this config.
+pub async fn preflight(config: &Config) -> anyhow::Result<Resources> {
+    restore::check_is_over(&config.data_dir)?;
+    Ok(Resources {
+        certificate: load_certificate(config).await?,
+        sms_provider: sms::Provider::load(&config.sms)?,
+        push_services: push::Services::load(&config.push)?,
+        bucket: Bucket::open(&config.media).context("cannot use media.bucket")?,
+    })
+}
+
+/// The certificate for clients, if there is one.
+async fn load_certificate(config: &Config) -> anyhow::Result<Option<Arc<Certificate>>> {
+    let tls = &config.tls;
+    if tls.certificate.as_os_str().is_empty() {
+        return Ok(None);
+    }
+    let (chain, key) = (tls.certificate.clone(), tls.key.clone());
+    let loaded = Certificate::load(chain, key, &config.cluster.tokens).await;
+    loaded.map(Some).context("tls.certificate and tls.key")
+}

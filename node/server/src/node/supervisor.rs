@@ -1,0 +1,237 @@
+//! Supervises this node's replicas: opens them at the start, restarts a replica whose Raft task died, takes a damaged
+//! replica out of service for good, finds the replicas that were lost with a former store, and has failed and lost
+//! replicas replaced.
+//!
+//! A damaged replica never votes or acknowledges again under its id (contract C9). Damage in the node's own rows
+//! concerns no single replica: the store is marked as damaged, the process ends, and the next start rebuilds the node.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use roost_base::failpoints::Break;
+use roost_base::types::{NodeId, ReplicaId, ShardId};
+use roost_base::{failpoints, metrics};
+use roost_cluster::context::{NodeContext, Placement};
+use roost_cluster::raft::Failed;
+use roost_cluster::replica::{Replica, Replicas};
+use roost_cluster::router::Router;
+use roost_proto::storage::{LocalReplica, Plan, ReplicaState};
+use roost_state::placement;
+use tokio::time::MissedTickBehavior;
+
+use super::moves::Moves;
+use super::{local_replicas, rebuild};
+
+/// Interval between two rounds.
+const TICK: Duration = Duration::from_secs(1);
+
+/// Opens the replicas that are on the disk. A damaged one is marked as failed, and the node continues with the others.
+/// `plan` is the one that the cluster was created with.
+///
+/// # Errors
+/// A store that fails, or that another version wrote.
+pub(crate) async fn open_all(replicas: &Arc<Replicas>, plan: &Plan) -> anyhow::Result<()> {
+    let context = &replicas.context;
+    let founded = Placement::from_state(&placement::founded(plan))?;
+    let replica_rows = local_replicas::all(&*context.store)?;
+    let is_active = |local: &&LocalReplica| local.state() == ReplicaState::Active;
+    for local in replica_rows.iter().filter(is_active) {
+        let members = founded.replicas(ShardId(local.shard)).iter().copied();
+        let members: BTreeMap<ReplicaId, NodeId> = members.collect();
+        // Only a founding replica initializes its group, with the members that all of them have in the plan. A later replica
+        // is added by its shard's leader.
+        let is_founding = members.contains_key(&ReplicaId(local.replica));
+        open(replicas, local, is_founding.then_some(members)).await?;
+    }
+    // Set before the node answers any probe, so that a node that is rebuilding is never reported as ready.
+    let progress = rebuild::progress(context.me, &context.placement(), &replica_rows);
+    context.health.rebuilds(progress);
+    Ok(())
+}
+
+async fn open(
+    replicas: &Arc<Replicas>,
+    row: &LocalReplica,
+    members: Option<BTreeMap<ReplicaId, NodeId>>,
+) -> anyhow::Result<()> {
+    let (shard, id) = (ShardId(row.shard), ReplicaId(row.replica));
+    let Err(error) = replicas.open(row, members).await else {
+        return Ok(());
+    };
+    let Some(reason) = error.damage() else {
+        return Err(error).with_context(|| format!("cannot open shard {shard}"));
+    };
+    tracing::error!(%shard, replica = %id, reason, "a replica is damaged; it does not start");
+    Ok(local_replicas::mark_failed(
+        &*replicas.context.store,
+        shard,
+        id,
+        reason,
+    )?)
+}
+
+/// The supervisor's task.
+pub(crate) struct Supervisor {
+    context: Arc<NodeContext>,
+    replicas: Arc<Replicas>,
+    moves: Moves,
+}
+
+impl Supervisor {
+    /// The supervisor of this router's node.
+    pub(crate) fn new(router: Arc<Router>) -> Self {
+        Self {
+            context: Arc::clone(&router.context),
+            replicas: Arc::clone(&router.replicas),
+            moves: Moves::new(router),
+        }
+    }
+
+    /// Runs until the node shuts down.
+    pub(crate) async fn run(self) {
+        let shutdown = &self.context.shutdown;
+        let mut tick = tokio::time::interval(TICK);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        while shutdown.run_until_cancelled(tick.tick()).await.is_some() {
+            if let Err(error) = self.round().await {
+                tracing::error!(%error, "cannot supervise this node's replicas");
+                if rebuild::condemn_if_damaged(&self.context.config, &error) {
+                    self.context.store_failed.cancel();
+                }
+            }
+        }
+    }
+
+    /// 1. Restarts or removes failed replicas.
+    /// 2. Deletes replicas that were replaced or moved away.
+    /// 3. Records lost replicas, and reports them and the failed ones.
+    /// 4. Opens the new replicas that the cluster has ordered here, and changes the members of shards led here.
+    /// 5. Asks for missing replacements. When there are none, deletes the former store.
+    async fn round(&self) -> anyhow::Result<()> {
+        self.check_replicas().await?;
+        let mut replica_rows = local_replicas::all(&*self.context.store)?;
+        self.moves.forget_moved(&mut replica_rows).await?;
+        let placement = self.context.placement();
+        replica_rows.extend(self.record_lost(&placement, &replica_rows).await?);
+        self.report(&placement, &replica_rows);
+        for order in placement.moves() {
+            if let Some(row) = self.moves.ordered(order, &replica_rows) {
+                local_replicas::write(&*self.context.store, std::slice::from_ref(&row))?;
+                open(&self.replicas, &row, None).await?;
+            }
+        }
+        for replica in self.replicas.all() {
+            self.moves.lead(&replica);
+        }
+        for local in replica_rows
+            .iter()
+            .filter(|local| local_replicas::needs_replacement(local))
+        {
+            if self.moves.replace(local).await.is_err() {
+                break;
+            }
+        }
+        // All replicas that the meta shard places here are here, so the former store is no longer needed.
+        if placement.epoch > 0 && !replica_rows.iter().any(local_replicas::needs_replacement) {
+            self.delete_aside().await;
+        }
+        Ok(())
+    }
+
+    /// Looks for replicas that have failed: restarts them, or takes them out of service.
+    async fn check_replicas(&self) -> anyhow::Result<()> {
+        for replica in self.replicas.all() {
+            let failed = replica.group().state().now().failed.clone();
+            match failed.or_else(|| replica.damage().map(Failed::Corrupt)) {
+                None => {}
+                Some(Failed::Corrupt(reason)) => self.remove_damaged(&replica, reason).await?,
+                Some(Failed::Store(reason)) => {
+                    tracing::error!(shard = %replica.shard(), reason, "the store failed; the node ends");
+                    self.context.store_failed.cancel();
+                }
+                Some(Failed::Died(reason)) => self.restart(&replica, &reason).await?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Records the replicas that were lost with a former store.
+    async fn record_lost(
+        &self,
+        placement: &Placement,
+        replica_rows: &[LocalReplica],
+    ) -> anyhow::Result<Vec<LocalReplica>> {
+        let store_id = self.context.ages.opened().store;
+        let mut lost = rebuild::lost(self.context.me, store_id, placement, replica_rows);
+        if lost.is_empty() {
+            return Ok(lost);
+        }
+        if failpoints::on(Break::IdReused) {
+            for row in &mut lost {
+                *row = local_replicas::active(row.shard, row.replica);
+                open(&self.replicas, row, None).await?;
+            }
+        }
+        local_replicas::write(&*self.context.store, &lost)?;
+        tracing::error!(
+            replicas = lost.len(),
+            "replicas were lost with a former store; they will be replaced"
+        );
+        Ok(lost)
+    }
+
+    fn report(&self, placement: &Placement, replica_rows: &[LocalReplica]) {
+        let in_state = |state| {
+            replica_rows
+                .iter()
+                .filter(move |local| local.state() == state)
+        };
+        let damaged: Vec<String> = in_state(ReplicaState::Failed)
+            .map(|local| format!("shard {}: {}", ShardId(local.shard), local.reason))
+            .collect();
+        metrics::CORRUPT_REPLICAS.handle().set(damaged.len() as f64);
+        let lost = in_state(ReplicaState::Lost).count();
+        metrics::LOST_REPLICAS.handle().set(lost as f64);
+        let warning =
+            (!damaged.is_empty()).then(|| format!("damaged replicas: {}", damaged.join("; ")));
+        self.context.health.note("damage", warning);
+        let progress = rebuild::progress(self.context.me, placement, replica_rows);
+        self.context.health.rebuilds(progress);
+    }
+
+    async fn delete_aside(&self) {
+        let data_dir = self.context.config.data_dir.clone();
+        if !rebuild::is_aside(&data_dir) {
+            return;
+        }
+        let deleted = tokio::task::spawn_blocking(move || rebuild::delete_aside(&data_dir)).await;
+        match deleted {
+            Ok(Ok(false)) => {}
+            Ok(Ok(true)) => {
+                tracing::info!("the node is rebuilt; the store that was set aside is deleted")
+            }
+            Ok(Err(error)) => {
+                tracing::warn!(%error, "the store that was set aside cannot be deleted")
+            }
+            Err(error) => tracing::warn!(%error, "the deletion of the store set aside ended early"),
+        }
+    }
+
+    /// Stops a damaged replica first, because its answers cannot be trusted, and then marks it as failed.
+    async fn remove_damaged(&self, replica: &Replica, reason: String) -> anyhow::Result<()> {
+        tracing::error!(shard = %replica.shard(), replica = %replica.id(), reason, "a replica is damaged; it stops");
+        self.replicas.close(replica.shard()).await;
+        local_replicas::mark_failed(&*self.context.store, replica.shard(), replica.id(), reason)?;
+        Ok(())
+    }
+
+    async fn restart(&self, replica: &Replica, reason: &str) -> anyhow::Result<()> {
+        tracing::error!(shard = %replica.shard(), reason, "a replica's Raft task died; the replica is restarted");
+        metrics::RESTARTS.handle().increment(1);
+        self.replicas.close(replica.shard()).await;
+        let row = local_replicas::active(replica.shard().0, replica.id().0);
+        open(&self.replicas, &row, None).await
+    }
+}

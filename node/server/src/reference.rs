@@ -1,0 +1,261 @@
+//! Writes `docs/REFERENCE.md`: settings, metrics, bounds, suites and faults, in the words of the code.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+
+use roost_base::config::{
+    Advertise, App, Cluster, Config, Documentation, Listen, Log, Media, Proxy, Push, Queue, Raft,
+    Session, Sms, Storage, Tls, Web, Xmpp,
+};
+use roost_base::metrics::ALL;
+use roost_chaos_tests::runner::{matrix, scenario};
+use toml::{Table, Value};
+
+/// Goal: the reference says what the code says. Method: write it anew, and fail if that changes it.
+#[test]
+fn the_reference_is_up_to_date() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let runs = matrix::read(&root.join("chaos-tests/matrix.jsonl")).expect("a file of runs");
+    let text = format!(
+        r"# Reference
+
+What the code says about its settings, metrics, bounds and tests. Do not edit this page: `cargo test --profile fast -p roost-server --lib reference`
+writes it.
+
+## Settings
+
+Times are in milliseconds, sizes in bytes. [OPERATIONS](OPERATIONS.md#settings) says how to set them, and which ones matter most.
+Settings of the queue may differ between nodes: the values of the shard's leader apply, and for `queue.body_bytes_max` and `queue.ttl_max_ms` those of the sender's node.
+
+{settings}## Metrics
+
+`/metrics` serves them in Prometheus' text format, with the usual `process_` metrics: processor time, memory, open files, start time. The
+leader of a shard sets the gauges of the shard.
+
+| metric | kind | label | what |
+|---|---|---|---|
+{metrics}
+## Bounds
+
+Every queue, buffer and table has a bound. Many are settings (see above), and the metrics name theirs. These are the others, which are constants.
+Where users, senders or shards share a bound, each gets at most as much as is still free, so that the others go on.
+
+| bound | value | what |
+|---|---|---|
+{bounds}
+## Suites
+
+The files in `chaos-tests/tests` with tests of real node processes. Each test begins with its goal.
+
+| suite | what |
+|---|---|
+{suites}
+## Scenarios
+
+The names that `cargo xtask chaos --scenario` takes: first sets of faults, then each fault alone. [CHAOS](CHAOS.md) explains the runs.
+
+| scenario | what |
+|---|---|
+{scenarios}
+## The matrix
+
+The results of `cargo xtask chaos --matrix`, from `chaos-tests/matrix.jsonl`. *Unavailable* is the longest time in which a shard with a
+majority did not answer. *Recovery* is the time until the cluster was whole again.
+
+{matrix}",
+        settings = settings(),
+        metrics = metrics(),
+        bounds = bounds(&root.join("node")),
+        suites = suites(&root.join("chaos-tests/tests")),
+        scenarios = scenarios(),
+        matrix = matrix::table(&runs),
+    );
+    let file = root.join("docs/REFERENCE.md");
+    if fs::read_to_string(&file).unwrap_or_default() != text {
+        fs::write(&file, text).expect("the checkout can be written");
+        panic!("docs/REFERENCE.md was out of date. It is written anew: commit it");
+    }
+}
+
+/// A table for each section of the config.
+fn settings() -> String {
+    let sections = [
+        ("", Config::documentation()),
+        ("listen", Listen::documentation()),
+        ("tls", Tls::documentation()),
+        ("advertise", Advertise::documentation()),
+        ("proxy", Proxy::documentation()),
+        ("cluster", Cluster::documentation()),
+        ("raft", Raft::documentation()),
+        ("queue", Queue::documentation()),
+        ("session", Session::documentation()),
+        ("storage", Storage::documentation()),
+        ("xmpp", Xmpp::documentation()),
+        ("web", Web::documentation()),
+        ("app", App::documentation()),
+        ("sms", Sms::documentation()),
+        ("media", Media::documentation()),
+        ("push", Push::documentation()),
+        ("log", Log::documentation()),
+    ];
+    let defaults = Table::try_from(Config::default()).expect("the defaults are a table");
+    let tables = defaults.values().filter(|value| value.is_table()).count();
+    assert_eq!(sections.len(), tables + 1, "a section is missing above");
+    let mut text = String::new();
+    for (section, (about, settings)) in sections {
+        let (title, prefix, defaults) = match defaults.get(section) {
+            Some(Value::Table(table)) => (format!("`[{section}]`"), format!("{section}."), table),
+            _ => ("Top level".to_owned(), String::new(), &defaults),
+        };
+        text += &format!(
+            "### {title}\n\n{about}\n\n| setting | default | range | what |\n|---|---|---|---|\n"
+        );
+        for setting in settings {
+            text += &row(&prefix, &setting, &defaults[setting.field]);
+        }
+        text += "\n";
+    }
+    text
+}
+
+/// The row of a setting, or nothing for a section.
+fn row(prefix: &str, setting: &Documentation, default: &Value) -> String {
+    let Documentation { field, range, text } = setting;
+    let default = match default {
+        Value::Table(_) => return String::new(),
+        _ if *field == "sessions_max" => "as many as fit, at most 100000".to_owned(),
+        _ if *field == "name" => "the host's name".to_owned(),
+        Value::Integer(number) => readable(field, &number.to_string()),
+        other => format!("`{other}`"),
+    };
+    let range = range.as_ref().map_or_else(String::new, |(min, max)| {
+        format!("{} to {}", readable(field, min), readable(field, max))
+    });
+    let is_reloaded = roost_base::config::RELOADED.contains(&&*format!("{prefix}{field}"));
+    let reload = if is_reloaded {
+        " Changes with SIGHUP."
+    } else {
+        ""
+    };
+    format!("| `{prefix}{field}` | {default} | {range} | {text}{reload} |\n")
+}
+
+/// A number, with the largest unit that divides it: `65536 (64 KiB)`.
+fn readable(field: &str, number: &str) -> String {
+    const TIMES: [(u64, &str); 4] = [
+        (86_400_000, "d"),
+        (3_600_000, "h"),
+        (60_000, "min"),
+        (1_000, "s"),
+    ];
+    const BYTES: [(u64, &str); 3] = [(1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
+    let units = match field {
+        field if field.ends_with("_ms") => &TIMES[..],
+        field if field.contains("bytes") => &BYTES[..],
+        _ => &[],
+    };
+    let value: u64 = number.parse().expect("a whole number");
+    let unit = units
+        .iter()
+        .find(|(unit, _)| value > 0 && value.is_multiple_of(*unit));
+    unit.map_or_else(
+        || number.to_owned(),
+        |(unit, name)| format!("{number} ({} {name})", value / unit),
+    )
+}
+
+fn metrics() -> String {
+    let rows = ALL.iter().map(|(kind, metric)| {
+        let label = metric.label.map(|label| format!("`{label}`"));
+        let (kind, label) = (kind.to_lowercase(), label.unwrap_or_default());
+        format!(
+            "| `{}` | {kind} | {label} | {} |\n",
+            metric.name, metric.help
+        )
+    });
+    rows.collect()
+}
+
+/// The constants of the node that bound something, with the comments above them.
+fn bounds(source: &Path) -> String {
+    const LEFT_OUT: [&str; 7] = [
+        "build",
+        "cli",
+        "command_generator",
+        "fuzzing",
+        "reference",
+        "testing",
+        "tests",
+    ];
+    let mut rows = String::new();
+    for (file, text) in sources(source) {
+        if file.split('/').any(|part| LEFT_OUT.contains(&part)) {
+            continue;
+        }
+        let module = file
+            .trim_end_matches("/mod")
+            .replace("/src", "")
+            .replace('/', "::");
+        let text = text.split("#[cfg(test)]\nmod ").next().unwrap_or_default();
+        for (at, word) in text.match_indices("const ") {
+            let lines = text[..at].lines().rev().map(str::trim);
+            let lines = lines.skip_while(|line| line.starts_with("pub"));
+            let mut about: Vec<&str> = lines.map_while(|line| line.strip_prefix("///")).collect();
+            about.reverse();
+            let declared = text[at + word.len()..]
+                .split(';')
+                .next()
+                .unwrap_or_default();
+            let Some((name, value)) = declared.split_once(" = ") else {
+                continue;
+            };
+            let name = name.split(':').next().unwrap_or_default();
+            let is_bound = name.ends_with("_MAX") || value.contains("Quota::");
+            if is_bound && !about.is_empty() && !name.contains(' ') {
+                let value = value.split_whitespace().collect::<Vec<_>>().join(" ");
+                let about = about.concat().replace("[`", "`").replace("`]", "`");
+                rows += &format!("| `{module}::{name}` | `{value}` |{about} |\n");
+            }
+        }
+    }
+    rows
+}
+
+/// The files with tests of real processes, with the first paragraph of each.
+fn suites(tests: &Path) -> String {
+    let with_tests = sources(tests)
+        .into_iter()
+        .filter(|(_, text)| text.contains("#[tokio::test"));
+    let rows = with_tests.map(|(name, text)| {
+        let lines = text.lines().map_while(|line| line.strip_prefix("//!"));
+        let about: String = lines.take_while(|line| !line.is_empty()).collect();
+        format!("| `{name}` |{about} |\n")
+    });
+    rows.collect()
+}
+
+fn scenarios() -> String {
+    let rows = scenario::list().into_iter();
+    rows.map(|(name, about)| format!("| `{name}` | {about} |\n"))
+        .collect()
+}
+
+/// The Rust files below a directory, by their paths without `.rs`.
+fn sources(directory: &Path) -> BTreeMap<String, String> {
+    let mut sources = BTreeMap::new();
+    let mut directories = vec![directory.to_owned()];
+    while let Some(next) = directories.pop() {
+        for entry in fs::read_dir(next).expect("the checkout can be read") {
+            let path = entry.expect("the checkout can be read").path();
+            if path.is_dir() {
+                directories.push(path);
+            } else if path.extension().is_some_and(|end| end == "rs") {
+                let name = path.strip_prefix(directory).expect("it was found there");
+                let text = fs::read_to_string(&path).expect("the checkout can be read");
+                sources.insert(name.with_extension("").display().to_string(), text);
+            }
+        }
+    }
+    sources
+}

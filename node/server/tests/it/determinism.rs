@@ -1,0 +1,377 @@
+//! The same log gives the same bytes: in two processes, cut into different batches, with a restart and a snapshot in
+//! between.
+//!
+//! The processes are this test binary, started again. Their random values (the order of a `HashMap`, addresses) differ,
+//! and must not influence a state.
+
+use std::collections::BTreeMap;
+use std::mem::{Discriminant, discriminant};
+use std::path::Path;
+use std::process::Command as Process;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use prost::Message as _;
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+use roost_base::types::{NodeId, ReplicaId, ShardId};
+use roost_cluster::peer::memory::Network;
+use roost_cluster::peer::{LinkId, LinkLimits, LinkPushes, Peers, Service};
+use roost_cluster::raft::{GroupConfig, Keep, RaftGroup, Timing, heartbeat};
+use roost_cluster::rocks::{Options, RocksStore};
+use roost_cluster::syncer::Syncer;
+use roost_proto::peer::{AttachRequest, Detach, Grant, Request, Response, request, response};
+use roost_proto::storage::command::Command as Kind;
+use roost_proto::storage::{AddDevice, outcome};
+use roost_state::command_generator;
+use roost_state::meta::MetaShard;
+use roost_state::shard::read::Reader;
+use roost_state::shard::{Machine, Txn};
+use roost_state::storage::keys::Home;
+use roost_state::storage::memory::MemoryStore;
+use roost_state::storage::{Batch as Writes, Store};
+use tokio_util::sync::CancellationToken;
+
+const SEEDS: [u64; 3] = [11, 12, 13];
+const COMMANDS: usize = 600;
+const BATCH_MAX: usize = 16;
+/// The task of a child process: `seed how`.
+const TASK: &str = "ROOST_DETERMINISM_TASK";
+const SHARD: ShardId = ShardId(0);
+
+/// Returns the seed of this test run: 0 unless the environment overrides it.
+fn run_seed() -> u64 {
+    std::env::var("PROPTEST_RNG_SEED").map_or(0, |seed| seed.parse().expect("a numeric seed"))
+}
+
+/// Goal and method: see the module. One process applies the commands one by one. The other replicates batches to three
+/// replicas, restarts one of them, and fills the third by a snapshot. Both also apply the commands to the meta shard.
+#[test]
+fn two_processes_make_the_same_bytes_of_a_log() {
+    for seed in SEEDS.map(|seed| seed + run_seed()) {
+        let plain = in_child(seed, "plain");
+        let replicated = in_child(seed, "replicated");
+        let [user, meta] = &plain[..] else {
+            panic!("seed {seed}: {plain:?}");
+        };
+        let expected = [user, user, user, meta].map(String::as_str);
+        assert_eq!(replicated, expected, "seed {seed}");
+    }
+}
+
+/// Goal: the logs test all commands. Method: each kind is accepted in at least one of 30 logs.
+#[test]
+fn commands_of_every_kind_are_accepted() {
+    let mut left = command_generator::kinds();
+    for log in (0..30).map(log) {
+        let accepted = [
+            apply(&command_generator::machine(), &log).1,
+            apply(&MetaShard, &log).1,
+        ];
+        let accepted = accepted.concat();
+        left.retain(|kind| !accepted.contains(&discriminant(kind)));
+    }
+    assert_eq!(left, []);
+}
+
+/// Goal: the log changes the state, and the digest tells states apart. Method: a log, and the same log with another
+/// end.
+#[test]
+fn another_log_makes_other_bytes() {
+    let mut log = log(SEEDS[0]);
+    let (all, accepted) = apply(&command_generator::machine(), &log);
+    let accepted = accepted.len();
+    assert!(accepted * 3 > COMMANDS, "{accepted} commands were accepted");
+    let (time_ms, _) = log.pop().expect("there are commands");
+    let add = AddDevice {
+        user: "erin".to_owned(),
+        ..AddDevice::default()
+    };
+    log.push((time_ms, Kind::AddDevice(add)));
+    assert_ne!(apply(&command_generator::machine(), &log).0, all);
+}
+
+/// The work of the child processes. Does nothing when it is run by itself.
+#[test]
+fn child() {
+    let Ok(task) = std::env::var(TASK) else {
+        return;
+    };
+    let (seed, how) = task.split_once(' ').expect("a seed and a way");
+    let seed = seed.parse().expect("a seed");
+    let mut digests = match how {
+        "plain" => vec![apply(&command_generator::machine(), &log(seed)).0],
+        _ => replicate(seed),
+    };
+    digests.push(apply(&MetaShard, &log(seed)).0);
+    for digest in digests {
+        println!("digest {digest:032x}");
+    }
+}
+
+/// Runs [`child`] in a separate process and returns the digests that it prints.
+fn in_child(seed: u64, how: &str) -> Vec<String> {
+    let this = std::env::current_exe().expect("a running test is a file");
+    let output = Process::new(this)
+        .args(["determinism::child", "--exact", "--nocapture"])
+        .env(TASK, format!("{seed} {how}"))
+        .output()
+        .expect("this file can be run again");
+    let said = String::from_utf8_lossy(&output.stdout);
+    assert!(
+        output.status.success(),
+        "seed {seed}, {how}: {said}{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    // The test runner may have begun the line.
+    let digests = said
+        .split("digest ")
+        .skip(1)
+        .filter_map(|rest| rest.get(..32));
+    digests.map(str::to_owned).collect()
+}
+
+/// Applies command by command, in memory. Returns the digest and the kinds of the accepted commands.
+fn apply(machine: &impl Machine, log: &[(u64, Kind)]) -> (u128, Vec<Discriminant<Kind>>) {
+    let store = MemoryStore::new();
+    let home = Home {
+        replica: ReplicaId(1),
+        generation: 1,
+    };
+    let (mut accepted, mut rest) = (Vec::new(), log);
+    for (_, kind) in log {
+        let batch = command_generator::next_batch(&mut rest, 1).expect("each command is a batch");
+        let mut txn = Txn::new(&store, home);
+        let applied = machine.apply(&mut txn, &batch);
+        let outcomes = applied.expect("the store is whole").outcomes;
+        let is_accepted = match &outcomes[0].outcome {
+            Some(outcome::Outcome::Send(send)) => send.answers.iter().any(|a| a.error.is_none()),
+            Some(outcome::Outcome::Refused(_)) | None => false,
+            Some(_) => true,
+        };
+        accepted.extend(is_accepted.then(|| discriminant(kind)));
+        let written = store.write(Writes(txn.into_ops()));
+        written.expect("the store is whole");
+    }
+    let digest = Reader::new(&store, home).digest();
+    (digest.expect("the store is whole"), accepted)
+}
+
+/// Replicates the log in batches of random size. The first replica, on RocksDB, restarts after a third of the log. The
+/// third replica starts after two thirds, when the log no longer reaches back to its beginning.
+fn replicate(seed: u64) -> Vec<u128> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build();
+    let runtime = runtime.expect("a runtime of one thread needs nothing");
+    runtime.block_on(async {
+        roost_cluster::raft::seed(seed);
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let network = Network::new(seed, LinkLimits::default());
+        let mut chance = StdRng::seed_from_u64(seed);
+        let log = log(seed);
+        let (first, rest) = log.split_at(COMMANDS / 3);
+        let (second, third) = rest.split_at(COMMANDS / 3);
+
+        let on_rocks = Running::open(&network, 1, rocks(dir.path()).await).await;
+        let in_memory = Running::open(&network, 2, Arc::new(MemoryStore::new())).await;
+        for running in [&on_rocks, &in_memory] {
+            let founded = running.group.initialize(members()).await;
+            founded.expect("it is a member");
+        }
+        propose(&[&on_rocks, &in_memory], first, &mut chance).await;
+        on_rocks.stop(&network).await;
+        let on_rocks = Running::open(&network, 1, rocks(dir.path()).await).await;
+        propose(&[&on_rocks, &in_memory], second, &mut chance).await;
+        for running in [&on_rocks, &in_memory] {
+            running.purge().await;
+        }
+        let late = Running::open(&network, 3, Arc::new(MemoryStore::new())).await;
+        let all = [&on_rocks, &in_memory, &late];
+        propose(&all, third, &mut chance).await;
+        let last = leader(&all).await.group.state().now().last_applied;
+        for running in all {
+            running.applies(last).await;
+        }
+        let generation = late.group.view().home().generation;
+        assert!(generation > on_rocks.group.view().home().generation);
+        all.map(Running::digest).to_vec()
+    })
+}
+
+/// A replica, and the token that ends its tasks.
+struct Running {
+    number: u64,
+    group: Arc<RaftGroup>,
+    life: CancellationToken,
+}
+
+impl Running {
+    async fn open(network: &Network, number: u64, store: Arc<dyn Store>) -> Self {
+        let life = CancellationToken::new();
+        let timing = Timing::LOCAL;
+        let peers: Arc<dyn Peers> = Arc::new(network.links(node(number), life.clone()));
+        let group = RaftGroup::open(GroupConfig {
+            shard: SHARD,
+            replica: ReplicaId(number),
+            syncer: Arc::new(Syncer::inline(Arc::clone(&store), |error| {
+                panic!("a sync failed: {error}")
+            })),
+            store,
+            machine: Arc::new(command_generator::machine()),
+            peers: Arc::clone(&peers),
+            timing,
+            log_cache_bytes_max: 1 << 20,
+            pace: Arc::default(),
+            effects: Arc::new(|_| ()),
+        });
+        let group = Arc::new(group.await.expect("the store is whole"));
+        network.serve(node(number), Arc::new(RaftOnly(Arc::clone(&group))));
+        let (ticking, ends) = (Arc::clone(&group), life.clone());
+        tokio::spawn(async move {
+            let ticks = async {
+                loop {
+                    tokio::time::sleep(timing.heartbeat).await;
+                    heartbeat::send([Arc::clone(&ticking)], &peers).await;
+                }
+            };
+            ends.run_until_cancelled(ticks).await
+        });
+        Self {
+            number,
+            group,
+            life,
+        }
+    }
+
+    async fn stop(self, network: &Network) {
+        network.crash(node(self.number));
+        self.life.cancel();
+        self.group.shutdown().await;
+    }
+
+    /// Purges the log as far as possible.
+    async fn purge(&self) {
+        let keep = Keep {
+            age: Duration::ZERO,
+            bytes: 0,
+        };
+        let upto = self.group.collect(keep).await.expect("the store is whole");
+        assert!(upto.is_some(), "there is something to purge");
+        let mut state = self.group.state();
+        let purged = state.wait_for(|state| state.purged >= upto).await;
+        purged.expect("the group lives");
+    }
+
+    async fn applies(&self, index: Option<u64>) {
+        let mut state = self.group.state();
+        let applied = state.wait_for(|state| state.last_applied >= index);
+        let applied = tokio::time::timeout(Duration::from_secs(60), applied).await;
+        applied
+            .expect("the leader replicates")
+            .expect("the group lives");
+        self.group.catch_up().await.expect("the store is whole");
+    }
+
+    fn digest(&self) -> u128 {
+        let view = self.group.view();
+        let digest = Reader::new(view.store().as_ref(), view.home()).digest();
+        digest.expect("the store is whole")
+    }
+}
+
+/// Answers Raft requests and nothing else.
+struct RaftOnly(Arc<RaftGroup>);
+
+impl Service for RaftOnly {
+    fn call(&self, _: NodeId, request: Request) -> BoxFuture<'static, Response> {
+        let group = Arc::clone(&self.0);
+        async move {
+            let response = match request.request {
+                Some(request::Request::Raft(raft)) => match group.handle(raft).await {
+                    Ok(answer) => Some(response::Response::Raft(answer)),
+                    Err(failure) => Some(response::Response::Failure(failure)),
+                },
+                Some(request::Request::Heartbeats(heartbeats)) => Some(
+                    response::Response::Heartbeats(heartbeat::hear([group], &heartbeats)),
+                ),
+                _ => None,
+            };
+            Response { response }
+        }
+        .boxed()
+    }
+
+    fn attach(
+        &self,
+        _: NodeId,
+        _: LinkId,
+        _: LinkPushes,
+        _: AttachRequest,
+    ) -> BoxFuture<'static, Response> {
+        async { Response::default() }.boxed()
+    }
+
+    fn grant(&self, _: LinkId, _: Grant) {}
+
+    fn detach(&self, _: LinkId, _: Detach) {}
+
+    fn link_closed(&self, _: LinkId) {}
+}
+
+/// Opens the store, once its previous owner has released it.
+async fn rocks(dir: &Path) -> Arc<dyn Store> {
+    for _ in 0..1_000 {
+        match RocksStore::open(dir, &Options::default()) {
+            Ok(store) => return Arc::new(store),
+            Err(_) => tokio::time::sleep(Duration::from_millis(1)).await,
+        }
+    }
+    let opened = RocksStore::open(dir, &Options::default());
+    Arc::new(opened.expect("the store can be opened"))
+}
+
+/// Proposes commands in batches of random size, each exactly once: nothing fails in this test.
+async fn propose(among: &[&Running], log: &[(u64, Kind)], chance: &mut StdRng) {
+    let mut rest = log;
+    while let Some(batch) =
+        command_generator::next_batch(&mut rest, chance.random_range(1..=BATCH_MAX))
+    {
+        let group = &leader(among).await.group;
+        let proposed = group.propose(batch.encode_to_vec().into()).await;
+        let outcomes = proposed.expect("nothing fails here");
+        assert_eq!(outcomes.len(), batch.commands.len());
+    }
+}
+
+async fn leader<'a>(among: &[&'a Running]) -> &'a Running {
+    for _ in 0..100_000 {
+        for running in among {
+            if running.group.state().now().serves() && running.group.confirm_read().await.is_ok() {
+                return running;
+            }
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    panic!("a majority is up, but there is no leader")
+}
+
+fn node(number: u64) -> NodeId {
+    NodeId::from_bytes(u128::from(number).to_be_bytes())
+}
+
+fn members() -> BTreeMap<ReplicaId, NodeId> {
+    (1..=3)
+        .map(|number| (ReplicaId(number), node(number)))
+        .collect()
+}
+
+/// A log of commands of every kind.
+fn log(seed: u64) -> Vec<(u64, Kind)> {
+    let mut bytes = vec![0; COMMANDS * 100];
+    StdRng::seed_from_u64(seed).fill(&mut bytes[..]);
+    command_generator::log(&bytes, COMMANDS)
+}

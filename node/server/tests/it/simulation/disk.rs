@@ -1,0 +1,65 @@
+//! A node's disk in memory, which counts truncations of logs.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use roost_state::storage::keys::Key;
+use roost_state::storage::memory::MemoryStore;
+use roost_state::storage::{Batch, Column, Error, Fill, Op, Read, Reclaimed, Rows, Store};
+
+/// See the module. Each start of a node gets a new one, over the same disk.
+pub(super) struct Watched {
+    pub(super) disk: MemoryStore,
+    /// Counted over all nodes.
+    pub(super) truncations: Arc<AtomicU64>,
+}
+
+impl Watched {
+    /// Whether an operation removes entries from the end of a log. A purge removes them from the start.
+    fn truncates(&self, op: &Op) -> bool {
+        let Op::DeleteRange(Column::Log, range) = op else {
+            return false;
+        };
+        let Ok(Key::LogEntry(_, u64::MAX)) = Key::decode(Column::Log, &range.end) else {
+            return false;
+        };
+        self.disk.scan(Column::Log, range.clone()).next().is_some()
+    }
+}
+
+impl Read for Watched {
+    fn get(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        self.disk.get(column, key)
+    }
+
+    fn scan(&self, column: Column, range: Range<Bytes>) -> Rows<'_> {
+        self.disk.scan(column, range)
+    }
+}
+
+impl Store for Watched {
+    fn write(&self, batch: Batch) -> Result<(), Error> {
+        let truncations = batch.0.iter().filter(|op| self.truncates(op)).count();
+        self.truncations
+            .fetch_add(truncations as u64, Ordering::Relaxed);
+        self.disk.write(batch)
+    }
+
+    fn sync(&self) -> Result<(), Error> {
+        self.disk.sync()
+    }
+
+    fn freeze(&self) -> Arc<dyn Read> {
+        self.disk.freeze()
+    }
+
+    fn reclaim(&self) -> Result<Reclaimed, Error> {
+        self.disk.reclaim()
+    }
+
+    fn fill(&self) -> Result<Fill, Error> {
+        self.disk.fill()
+    }
+}

@@ -1,0 +1,82 @@
+//! Two nodes that cannot reach each other, and a third that reaches both.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use roost_base::types::ShardId;
+use roost_cluster::peer::memory::Network;
+use roost_proto::storage::command::Command;
+use roost_proto::storage::{Send, SendItem};
+use roost_proto::v1::Kind;
+use tokio::time::{Instant, sleep};
+
+use super::cluster::{Cluster, NODES, SHARDS};
+use super::plan;
+use super::scenario::Stage;
+
+/// Longer than it takes links to break and leaders to be elected.
+const SETTLED: Duration = Duration::from_secs(5);
+const SOON: Duration = Duration::from_secs(1);
+const LIMIT: Duration = Duration::from_secs(20);
+
+/// Goal: any node serves any shard that has a majority, even if its leader can only be reached through another node.
+/// Found by the fault `bridge` under full load: clients of the wrong node waited for as long as the fault lasted.
+#[test]
+fn a_leader_that_only_others_reach_is_asked_through_them() {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .expect("a runtime of one thread needs nothing");
+    runtime.block_on(async {
+        let stage = Stage::set(plan(1)).await;
+        let cluster = &stage.cluster;
+        sleep(SETTLED).await;
+        cluster.network.part(cluster.id(0), cluster.id(1));
+        // Requests in progress when the links are cut are sent again when the links break.
+        for (took, what) in ask_all(cluster).await {
+            assert!(took < Network::BREAK_AFTER + SOON, "{what}: {took:?}");
+        }
+        sleep(SETTLED).await;
+        let beyond = (0..SHARDS).filter(|&shard| cluster.leader(ShardId(shard)) != Some(2));
+        assert!(
+            beyond.count() > 0,
+            "some are led by a node that another does not see"
+        );
+        for (took, what) in ask_all(cluster).await {
+            assert!(took < SOON, "{what}: {took:?}");
+        }
+    });
+}
+
+/// Every node asks every shard, all at once. Returns how long each request took.
+async fn ask_all(cluster: &Cluster) -> Vec<(Duration, String)> {
+    let pairs = (0..NODES).flat_map(|node| (0..SHARDS).map(move |shard| (node, shard)));
+    let asked = pairs.map(async |(node, shard)| {
+        let (router, asked) = (cluster.router(node).expect("it runs"), Instant::now());
+        let answer = router.propose(ShardId(shard), message(), LIMIT).await;
+        let what = format!("node {node}, shard {shard}");
+        assert!(answer.is_ok(), "{what}: {answer:?}");
+        (asked.elapsed(), what)
+    });
+    join_all(asked).await
+}
+
+/// A message to a user that does not exist. The shard's leader refuses it.
+pub(super) fn message() -> Command {
+    let item = SendItem {
+        id: "m1".to_owned(),
+        chain: 1,
+        position: 1,
+        kind: Kind::Text.into(),
+        ttl_ms: 1_000,
+        ..SendItem::default()
+    };
+    Command::Send(Send {
+        from: "ann".to_owned(),
+        device: 1,
+        to: "nobody".to_owned(),
+        items: vec![item],
+        ..Send::default()
+    })
+}

@@ -1,0 +1,351 @@
+//! Shards that go back to older states at random, as in recoveries and restores.
+//!
+//! The state machines run without Raft here, so that each shard can lose a different part of its
+//! history. Users change groups and subscriptions while outbox rows are on their way.
+
+use std::collections::BTreeSet;
+
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
+use rand::{Rng as _, SeedableRng as _};
+use roost_base::auth::ClusterSecret;
+use roost_base::config::Config;
+use roost_base::types::{ReplicaId, ShardId};
+use roost_proto::storage::change_group::Action;
+use roost_proto::storage::command::Command;
+use roost_proto::storage::{
+    self, AddDevice, Batch, ChangeGroup, GroupEdit, Inbound, InboundItem, OutboxTrim, RunJob, Send,
+    SendItem, Subscribe,
+};
+use roost_proto::v1::Kind;
+use roost_state::shard::read::Reader;
+use roost_state::shard::{Leap, Machine as _, Txn, UserShard};
+use roost_state::storage::keys::{Home, home_range};
+use roost_state::storage::memory::MemoryStore;
+use roost_state::storage::{Batch as Writes, Column, Read, Store as _};
+
+use super::shard_agreement::disagreements;
+
+const SHARDS: u32 = 4;
+const SEEDS: u64 = 150;
+const ROUNDS: usize = 3;
+const USERS: [&str; 8] = ["ann", "bob", "cat", "dan", "eve", "fay", "gus", "hal"];
+const GROUPS: [&str; 3] = ["group.a", "group.b", "group.c"];
+const HOME: Home = Home {
+    replica: ReplicaId(1),
+    generation: 0,
+};
+
+struct World {
+    stores: Vec<MemoryStore>,
+    chance: StdRng,
+    now_ms: u64,
+    recoveries: usize,
+}
+
+/// After a recovery or a restore, shards agree again. A message that is sent at once reaches all
+/// who stay members. A shard that has lost nothing keeps its groups' members and its users'
+/// removals.
+#[test]
+fn shards_agree_again_after_some_have_gone_back() {
+    let mut repaired = 0;
+    for seed in 0..SEEDS {
+        let mut world = World::new(seed);
+        for _ in 0..ROUNDS {
+            repaired += world.round(seed);
+        }
+    }
+    assert!(
+        repaired > SEEDS as usize,
+        "only {repaired} disagreements arose"
+    );
+}
+
+impl World {
+    fn new(seed: u64) -> Self {
+        let mut world = Self {
+            stores: (0..SHARDS).map(|_| MemoryStore::new()).collect(),
+            chance: StdRng::seed_from_u64(seed),
+            now_ms: 1_700_000_000_000,
+            recoveries: 0,
+        };
+        for user in USERS {
+            let add = AddDevice {
+                user: user.to_owned(),
+                name: "phone".to_owned(),
+                ..AddDevice::default()
+            };
+            world.apply(shard_of(user), Command::AddDevice(add));
+        }
+        world
+    }
+
+    /// Returns the number of disagreements right after the shards have gone back.
+    fn round(&mut self, seed: u64) -> usize {
+        let is_restore = self.chance.random_bool(0.2);
+        let mut older = Vec::new();
+        for shard in (0..SHARDS).map(ShardId) {
+            (0..12).for_each(|_| self.act());
+            if is_restore || self.chance.random_bool(0.4) {
+                older.push((shard, self.copy(shard)));
+            }
+        }
+        self.settle();
+        let before = self.members();
+        let intact = |name: &str| older.iter().all(|(shard, _)| *shard != shard_of(name));
+        let intact: BTreeSet<&str> = USERS
+            .into_iter()
+            .chain(GROUPS)
+            .filter(|it| intact(it))
+            .collect();
+
+        self.recoveries += 1;
+        let leap = if is_restore {
+            Leap::restore(self.chance.random())
+        } else {
+            Leap::recovery(self.recoveries)
+        };
+        for (shard, store) in older {
+            let mut txn = Txn::new(&store, HOME);
+            assert_eq!(
+                machine(shard)
+                    .renumber(&mut txn, leap, None)
+                    .expect("readable"),
+                None
+            );
+            store.write(Writes(txn.into_ops())).expect("in memory");
+            self.stores[shard.0 as usize] = store;
+        }
+        let arisen = self.disagreements().len();
+        let sent: Vec<_> = GROUPS
+            .iter()
+            .filter_map(|group| self.write_to(group))
+            .collect();
+        self.settle();
+
+        assert_eq!(self.disagreements(), [""; 0], "seed {seed}");
+        let after = self.members();
+        for (group, user) in before.difference(&after) {
+            assert!(
+                !intact.contains(group),
+                "seed {seed}: {user} was dropped from {group}"
+            );
+        }
+        for (group, user) in after.difference(&before) {
+            let is_known = intact.contains(group) || intact.contains(&**user);
+            assert!(!is_known, "seed {seed}: {user} is back in {group}");
+        }
+        for (group, from, id) in sent {
+            for (_, user) in after.iter().filter(|it| it.0 == group && it.1 != from) {
+                let queue = self.reader(user).entries(user, 1, usize::MAX, u64::MAX);
+                let mut envelopes = queue
+                    .expect("readable")
+                    .entries
+                    .into_iter()
+                    .flat_map(|it| it.1.envelope);
+                assert!(
+                    envelopes.any(|it| it.id == id),
+                    "seed {seed}: {user} lacks a message of {group}"
+                );
+            }
+        }
+        arisen
+    }
+
+    /// Makes a random change, and forwards some outboxes.
+    fn act(&mut self) {
+        let mut pick = |names: &[&'static str]| *names.choose(&mut self.chance).expect("not empty");
+        let (user, peer, group) = (pick(&USERS), pick(&USERS), pick(&GROUPS));
+        let owner = self.owner(group);
+        let edit = |add: &[&str], remove: &[&str]| GroupEdit {
+            name: format!("name of {peer}"),
+            add: add.iter().map(ToString::to_string).collect(),
+            remove: remove.iter().map(ToString::to_string).collect(),
+            ..GroupEdit::default()
+        };
+        let change = |action| {
+            let by = owner.clone().unwrap_or_else(|| user.to_owned());
+            (
+                group,
+                Command::ChangeGroup(ChangeGroup {
+                    group: group.to_owned(),
+                    by,
+                    action: Some(action),
+                }),
+            )
+        };
+        let (subject, command) = match self.chance.random_range(0..8) {
+            0..3 if owner.is_none() => change(Action::Create(edit(&[peer], &[]))),
+            0..2 => change(Action::Edit(edit(&[peer], &[]))),
+            2 => change(Action::Edit(edit(&[], &[peer]))),
+            _ => {
+                // Among few users, so that requests meet their answers.
+                let mut pick = || USERS[self.chance.random_range(0..3)];
+                let (user, peer) = (pick(), pick());
+                let subscribe = Subscribe {
+                    user: user.to_owned(),
+                    by_device: 1,
+                    peer: peer.to_owned(),
+                    step: *[1, 1, 2, 2, 3, 4]
+                        .choose(&mut self.chance)
+                        .expect("not empty"),
+                };
+                (user, Command::Subscribe(subscribe))
+            }
+        };
+        // Two steps of a subscription that cross each other are not this test's subject.
+        if matches!(command, Command::Subscribe(_)) {
+            self.settle();
+        }
+        self.apply(shard_of(subject), command);
+        let shard = ShardId(self.chance.random_range(0..SHARDS));
+        self.forward(shard);
+    }
+
+    /// Sends a message of the owner to a group. Returns the group, the owner and the id.
+    fn write_to(&mut self, group: &'static str) -> Option<(&'static str, String, String)> {
+        let (from, chain) = (self.owner(group)?, self.chance.random_range(1..u64::MAX));
+        let item = SendItem {
+            id: chain.to_string(),
+            chain,
+            position: 1,
+            kind: Kind::Text.into(),
+            sent_at_ms: self.now_ms,
+            ttl_ms: 86_400_000,
+            ..SendItem::default()
+        };
+        let send = Send {
+            from: from.clone(),
+            device: 1,
+            to: group.to_owned(),
+            items: vec![item],
+            ..Send::default()
+        };
+        self.apply(shard_of(group), Command::Send(send));
+        Some((group, from, chain.to_string()))
+    }
+
+    /// Runs jobs and forwards outboxes in random order, until nothing is left.
+    fn settle(&mut self) {
+        for _ in 0..100 {
+            let (mut is_busy, first) = (false, self.chance.random_range(0..SHARDS));
+            for shard in (0..SHARDS).map(|shard| ShardId((first + shard) % SHARDS)) {
+                is_busy |= self.forward(shard);
+                let reader = Reader::new(&self.stores[shard.0 as usize], HOME);
+                let due = reader.due_jobs(self.now_ms, None, 99).expect("readable");
+                let jobs: Vec<_> = due.into_iter().map(|(id, _)| id).collect();
+                if !jobs.is_empty() {
+                    self.apply(shard, Command::RunJob(RunJob { jobs }));
+                    is_busy = true;
+                }
+            }
+            if !is_busy {
+                return;
+            }
+        }
+        panic!("the shards never come to rest");
+    }
+
+    /// Forwards all rows of a shard's outboxes. Returns whether there were any.
+    fn forward(&mut self, source: ShardId) -> bool {
+        let mut has_forwarded = false;
+        for shard in (0..SHARDS).map(ShardId) {
+            for (outbox, named) in [(shard, source), (shard.copies(), source.copies())] {
+                let reader = Reader::new(&self.stores[source.0 as usize], HOME);
+                let rows = reader
+                    .outbox(outbox, 1, usize::MAX, u64::MAX)
+                    .expect("readable");
+                let Some(&(number, _)) = rows.last() else {
+                    continue;
+                };
+                let items = rows.into_iter().map(|(number, item)| InboundItem {
+                    number,
+                    item: Some(item),
+                });
+                self.apply(
+                    shard,
+                    Command::Inbound(Inbound {
+                        source: named.0,
+                        items: items.collect(),
+                    }),
+                );
+                self.apply(
+                    source,
+                    Command::OutboxTrim(OutboxTrim {
+                        destination: outbox.0,
+                        number,
+                    }),
+                );
+                has_forwarded = true;
+            }
+        }
+        has_forwarded
+    }
+
+    fn apply(&mut self, shard: ShardId, command: Command) {
+        self.now_ms += 10;
+        let batch = Batch {
+            time_ms: self.now_ms,
+            limits: Some(roost_cluster::replica::limits(&Config::default())),
+            commands: vec![storage::Command {
+                command: Some(command),
+            }],
+            feature_level: roost_base::versions::FEATURE_LEVEL,
+            ahead_ms: 0,
+        };
+        let store = &self.stores[shard.0 as usize];
+        let mut txn = Txn::new(store, HOME);
+        machine(shard).apply(&mut txn, &batch).expect("readable");
+        store.write(Writes(txn.into_ops())).expect("in memory");
+    }
+
+    fn copy(&self, shard: ShardId) -> MemoryStore {
+        let (copy, mut rows) = (MemoryStore::new(), Writes::default());
+        for row in self.stores[shard.0 as usize].scan(Column::State, home_range(HOME)) {
+            let (key, value) = row.expect("readable");
+            rows.put(Column::State, key, value);
+        }
+        copy.write(rows).expect("in memory");
+        copy
+    }
+
+    fn reader(&self, name: &str) -> Reader<'_> {
+        Reader::new(&self.stores[shard_of(name).0 as usize], HOME)
+    }
+
+    fn owner(&self, group: &str) -> Option<String> {
+        let (_, members) = self.reader(group).group(group).expect("readable");
+        let members = members.into_iter().map(|(_, member)| member);
+        members
+            .max_by_key(|member| member.role)
+            .map(|member| member.user)
+    }
+
+    /// Returns each group with each member that it lists.
+    fn members(&self) -> BTreeSet<(&'static str, String)> {
+        let members = GROUPS.into_iter().flat_map(|group| {
+            let (_, members) = self.reader(group).group(group).expect("readable");
+            members
+                .into_iter()
+                .map(move |(_, member)| (group, member.user))
+        });
+        members.collect()
+    }
+
+    fn disagreements(&self) -> Vec<String> {
+        let shards = self.stores.iter().map(|store| (store as &dyn Read, HOME));
+        disagreements(&shards.collect::<Vec<_>>())
+    }
+}
+
+fn shard_of(name: &str) -> ShardId {
+    ShardId::of_str(name, SHARDS)
+}
+
+fn machine(shard: ShardId) -> UserShard {
+    UserShard {
+        shard,
+        shards: SHARDS,
+        secret: ClusterSecret::default(),
+    }
+}

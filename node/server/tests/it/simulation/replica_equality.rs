@@ -1,0 +1,31 @@
+//! Compares replicas: those of one shard that have applied the same entries must hold the same rows.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use roost_cluster::raft::View;
+use roost_state::storage::keys::home_range;
+use roost_state::storage::{Column, Error, value};
+
+/// The rows of a replica's state: keys without replica and generation, payloads without version and checksum.
+pub(super) type Rows = BTreeMap<Bytes, Bytes>;
+
+/// All rows of a state.
+///
+/// # Errors
+/// The error of the first damaged row.
+pub(super) fn rows(view: &View) -> Result<Rows, Error> {
+    let range = home_range(view.home());
+    let prefix = range.start.len();
+    let rows = view.store().scan(Column::State, range);
+    rows.map(|row| {
+        let (key, value) = row?;
+        let payload = if value.is_empty() {
+            Bytes::new()
+        } else {
+            value::open("row", &key, value)?
+        };
+        Ok((key.slice(prefix..), payload))
+    })
+    .collect()
+}

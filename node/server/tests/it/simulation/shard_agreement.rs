@@ -1,0 +1,61 @@
+//! Checks that shards agree on the facts that two of them hold (`shard/recovery/reconcile.rs` lists them).
+
+use std::collections::BTreeSet;
+
+use roost_proto::storage::MembershipRow;
+use roost_state::shard::read::Reader;
+use roost_state::storage::keys::{Home, Key};
+use roost_state::storage::{Read, value};
+
+/// Returns each fact that only one of its two shards has. The outboxes must be empty.
+pub(super) fn disagreements(shards: &[(&dyn Read, Home)]) -> Vec<String> {
+    // Each fact is written as the same text by both sides.
+    let (mut one, mut other) = (BTreeSet::new(), BTreeSet::new());
+    let (mut accounts, mut subscriptions) = (BTreeSet::new(), Vec::new());
+    for &(store, home) in shards {
+        let reader = Reader::new(store, home);
+        for (user, row) in reader.list_users(None, usize::MAX).expect("readable") {
+            let name = user.as_str();
+            let (group, members) = reader.group(name).expect("readable");
+            for (number, member) in members {
+                one.insert(membership(
+                    &member.user,
+                    number,
+                    (name, row.incarnation),
+                    &group.name,
+                ));
+            }
+            for (group, _) in reader.memberships(name).expect("readable") {
+                let row = value::get(store, &Key::Membership(home, name, &group));
+                let row: MembershipRow = row.expect("readable").expect("it is listed");
+                other.insert(membership(
+                    name,
+                    row.number,
+                    (&group, row.incarnation),
+                    &row.name,
+                ));
+            }
+            let contacts = reader.contacts(name).expect("readable").into_iter();
+            subscriptions.extend(contacts.map(|contact| (name.to_owned(), contact)));
+            accounts.insert(name.to_owned());
+        }
+    }
+    // An entry for an erased account has no other half.
+    for (name, it) in subscriptions
+        .iter()
+        .filter(|(_, it)| accounts.contains(&it.user))
+    {
+        let peer = &it.user;
+        one.extend(it.sees.then(|| format!("{name} sees {peer}")));
+        one.extend(it.asks.then(|| format!("{name} asks {peer}")));
+        other.extend(it.is_seen.then(|| format!("{peer} sees {name}")));
+        other.extend(it.is_asked.then(|| format!("{peer} asks {name}")));
+    }
+    let only = one.symmetric_difference(&other);
+    only.map(|fact| format!("only one shard has: {fact}"))
+        .collect()
+}
+
+fn membership(user: &str, number: u64, (group, incarnation): (&str, u64), name: &str) -> String {
+    format!("{user} is member {number} of {group}/{incarnation}, named {name}")
+}

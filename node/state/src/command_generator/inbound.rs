@@ -1,0 +1,171 @@
+//! Rows from the outboxes of other shards.
+
+use prost::Message as _;
+use roost_base::types::ShardId;
+use roost_proto::storage::outbox_item::Content;
+use roost_proto::storage::*;
+use roost_proto::v1::{
+    self, Envelope, GroupNotice, Notice, Receipt, Status, UndeliveredNotice, notice,
+};
+
+use super::{Author, CONTENTS, DAY_MS};
+
+impl Author<'_> {
+    pub(super) fn inbound(&mut self) -> Inbound {
+        let items = 0..=self.byte() % 3;
+        Inbound {
+            source: self.of(&[ShardId(3), ShardId(3).copies()]).0,
+            items: items.map(|_| self.inbound_item()).collect(),
+        }
+    }
+
+    pub(super) fn inbound_item(&mut self) -> InboundItem {
+        self.inbound += 1;
+        let to = self.person();
+        let (content, to) = match self.of(&CONTENTS) {
+            Content::Receipt(_) => (Content::Receipt(self.receipt()), to),
+            Content::Copy(_) => (Content::Copy(self.copy(&to)), to),
+            Content::Subscription(_) => (Content::Subscription(self.subscription()), to),
+            Content::GroupMessage(_) => (Content::GroupMessage(self.group_message()), to),
+            Content::GroupReceipt(_) => (Content::GroupReceipt(self.group_receipt()), self.group()),
+            Content::GroupAnswer(_) => (Content::GroupAnswer(self.group_answer()), self.group()),
+            Content::Undelivered(_) => (Content::Undelivered(self.undelivered()), to),
+            Content::ContactCheck(_) => (Content::ContactCheck(self.contact_check()), to),
+            Content::Recovered(_) => (Content::Recovered(self.mostly(0) as u32), to),
+        };
+        InboundItem {
+            // Sometimes the last row again.
+            number: self.inbound - u64::from(self.rarely()),
+            item: Some(OutboxItem {
+                to,
+                content: Some(content),
+            }),
+        }
+    }
+
+    pub(super) fn receipt(&mut self) -> Receipt {
+        let is_exact = self.rarely();
+        Receipt {
+            revision: 0,
+            peer: self.user(),
+            status: self
+                .of(&[Status::Delivered, Status::Read, Status::Expired])
+                .into(),
+            incarnation: self.mostly(1),
+            up_to_seq: if is_exact {
+                0
+            } else {
+                self.below(self.messages + 8)
+            },
+            exactly: if is_exact {
+                vec![self.range()]
+            } else {
+                Vec::new()
+            },
+            lost: self.rare(|it| vec![it.range()]),
+        }
+    }
+
+    pub(super) fn copy(&mut self, from: &str) -> MessageCopy {
+        let to = self.user();
+        MessageCopy {
+            envelope: Some(self.envelope(from, &to, "")),
+            expires_ms: self.now_ms + DAY_MS,
+        }
+    }
+
+    pub(super) fn subscription(&mut self) -> SubscriptionStep {
+        SubscriptionStep {
+            from: self.person(),
+            step: i32::from(self.byte() % 5),
+        }
+    }
+
+    pub(super) fn contact_check(&mut self) -> v1::Contact {
+        v1::Contact {
+            user: self.person(),
+            sees: self.flag(),
+            is_seen: self.flag(),
+            asks: self.flag(),
+            is_asked: self.flag(),
+            ..v1::Contact::default()
+        }
+    }
+
+    /// A message, or the notice of a change, without which no person belongs to a group.
+    pub(super) fn group_message(&mut self) -> GroupMessage {
+        let (from, group, to) = (self.person(), self.group(), vec![self.member()]);
+        let mut envelope = self.envelope(&from, "", &group);
+        if self.flag() {
+            let mut users = vec![to[0].user.clone()];
+            let removed = self.rarely().then(|| std::mem::take(&mut users));
+            let change = GroupNotice {
+                group,
+                name: self.name(),
+                by: std::mem::take(&mut envelope.from),
+                added: users,
+                removed: removed.unwrap_or_default(),
+                roles: Vec::new(),
+                only_admins_post: false,
+                has_new_picture: false,
+            };
+            let notice = Notice {
+                notice: Some(notice::Notice::GroupChanged(change)),
+            };
+            envelope.kind = v1::Kind::Notice.into();
+            envelope.body = notice.encode_to_vec().into();
+        }
+        GroupMessage {
+            envelope: Some(envelope),
+            to,
+            expires_ms: self.now_ms + DAY_MS,
+            membership: i32::from(self.byte() % 4),
+        }
+    }
+
+    pub(super) fn group_answer(&mut self) -> GroupAnswer {
+        GroupAnswer {
+            incarnation: 1,
+            place: self.below(self.messages + 8),
+            joined: vec![self.member()],
+            absent: vec![self.member()],
+        }
+    }
+
+    pub(super) fn group_receipt(&mut self) -> GroupReceipt {
+        GroupReceipt {
+            incarnation: 1,
+            member: self.member().number,
+            delivered: vec![self.range()],
+            read: self.flag().then(|| self.range()),
+            dropped: self.rare(|it| vec![it.range()]),
+        }
+    }
+
+    pub(super) fn undelivered(&mut self) -> UndeliveredNotice {
+        UndeliveredNotice {
+            group: self.group(),
+            id: self.name(),
+            members: self.people(),
+        }
+    }
+
+    pub(super) fn envelope(&mut self, from: &str, to: &str, group: &str) -> Envelope {
+        Envelope {
+            id: self.name(),
+            from: from.to_owned(),
+            device: self.device(),
+            kind: v1::Kind::Text.into(),
+            body: self.body(),
+            sent_at_ms: self.now_ms,
+            to: to.to_owned(),
+            place: self.cursor(),
+            group: group.to_owned(),
+            member: 0,
+            urgent: self.rarely(),
+            about: self.rarely().then(|| Box::new(self.reference(from))),
+            is_withdrawn: false,
+            about_id: bytes::Bytes::new(),
+        }
+    }
+}

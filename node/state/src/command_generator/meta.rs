@@ -1,0 +1,127 @@
+//! Commands of the meta shard.
+
+use roost_base::auth::AdminToken;
+use roost_base::types::NodeId;
+use roost_proto::storage::*;
+
+use super::Author;
+
+impl Author<'_> {
+    pub(super) fn node(&mut self) -> NodeRecord {
+        let number = self.byte() % 4;
+        NodeRecord {
+            name: if self.rarely() {
+                self.name()
+            } else {
+                number.to_string()
+            },
+            feature_level: u32::from(self.byte() % 4),
+            ..node(number)
+        }
+    }
+
+    pub(super) fn shard(&mut self) -> u32 {
+        u32::from(self.byte() % 2)
+    }
+
+    pub(super) fn replica(&mut self) -> u64 {
+        u64::from(self.byte() % 6)
+    }
+
+    pub(super) fn set_standing(&mut self) -> SetStanding {
+        SetStanding {
+            node: self.node().id,
+            standing: i32::from(self.byte() % 6),
+            accepts_loss: self.flag(),
+        }
+    }
+
+    pub(super) fn start_move(&mut self) -> StartMove {
+        StartMove {
+            shard: self.shard(),
+            from: self.replica(),
+            node: self.node().id,
+            reason: String::new(),
+            store: self.below(2),
+        }
+    }
+
+    pub(super) fn cancel_move(&mut self) -> CancelMove {
+        CancelMove {
+            shard: self.shard(),
+            to: self.replica(),
+        }
+    }
+
+    pub(super) fn finish_move(&mut self) -> FinishMove {
+        FinishMove {
+            shard: self.shard(),
+            from: self.replica(),
+            to: self.replica(),
+            withdrawn: self.flag(),
+            was_cancelled: self.flag(),
+        }
+    }
+
+    pub(super) fn prefer_leader(&mut self) -> PreferLeader {
+        PreferLeader {
+            shard: self.shard(),
+            replica: self.replica(),
+        }
+    }
+
+    pub(super) fn raise_level(&mut self) -> RaiseLevel {
+        RaiseLevel {
+            level: u32::from(self.byte() % 3),
+            waits: self.flag(),
+        }
+    }
+
+    pub(super) fn change_admin_token(&mut self) -> ChangeAdminToken {
+        ChangeAdminToken {
+            old_hash: self.rare_hash(),
+            token: AdminToken::from_random([self.byte(); 32]).reveal(),
+        }
+    }
+
+    pub(super) fn recover_shard(&mut self) -> RecoverShard {
+        let replica = ReplicaPlacement {
+            replica: self.replica(),
+            node: self.node().id,
+        };
+        RecoverShard {
+            shard: self.shard(),
+            replicas: vec![replica],
+        }
+    }
+}
+
+fn node(number: u8) -> NodeRecord {
+    let id = NodeId::from_random([number; 16]).to_string();
+    NodeRecord {
+        peer_address: id.clone(),
+        id,
+        ..NodeRecord::default()
+    }
+}
+
+/// A cluster of one node with two shards.
+pub(super) fn plan() -> Plan {
+    let placement = (0..2).map(|shard| ShardPlacement {
+        shard,
+        replicas: vec![ReplicaPlacement {
+            node: node(0).id,
+            replica: u64::from(shard) + 1,
+        }],
+        is_outdated: false,
+    });
+    Plan {
+        cluster_id: "cluster".to_owned(),
+        shards: 2,
+        replication_factor: 3,
+        nodes: vec![node(0)],
+        next_replica: 3,
+        placement: placement.collect(),
+        ..Plan::default()
+    }
+}

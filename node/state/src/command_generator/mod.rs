@@ -1,0 +1,477 @@
+//! Commands of every kind, made of any bytes, for the tests of the state machines: the fuzz target `commands`, the properties of
+//! `shard`, and `tests/it/determinism.rs`.
+//!
+//! Most commands are valid, because a refused command tests little. A new kind of command, or a new field of one, does not compile
+//! before this module makes it.
+
+mod inbound;
+mod meta;
+mod user;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::slice::Iter;
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+use meta::plan;
+use prost::Message;
+use roost_base::auth::ClusterSecret;
+use roost_base::types::{ReplicaId, ShardId};
+use roost_proto::storage::change_media::Step;
+use roost_proto::storage::command::Command as Kind;
+use roost_proto::storage::outbox_item::Content;
+use roost_proto::storage::*;
+use roost_proto::v1::{self, Cursor};
+
+use crate::shard::read::Reader;
+use crate::shard::{Machine as _, Txn, UserShard};
+use crate::storage::keys::Home;
+use crate::storage::memory::MemoryStore;
+use crate::storage::{Batch as Writes, Store as _};
+
+/// All people and groups in the commands.
+pub const USERS: [&str; 6] = [
+    "alice",
+    "bob",
+    PHONE,
+    "user.carol",
+    "group.a",
+    "group.app.b",
+];
+
+const PHONE: &str = "+4915100000001";
+const PEOPLE: usize = 4;
+const NAMES: [&str; 3] = ["phone", "laptop", "tablet"];
+const HOUR_MS: u64 = 3_600_000;
+const DAY_MS: u64 = 24 * HOUR_MS;
+/// Noon on 2024-10-04 (UTC).
+const NOON_MS: u64 = 20_000 * DAY_MS + DAY_MS / 2;
+const HOME: Home = Home {
+    replica: ReplicaId(1),
+    generation: 1,
+};
+const LARGE: [u64; 6] = [DAY_MS, NOON_MS, 1 << 32, 1 << 63, u64::MAX - 1, u64::MAX];
+
+/// So low that some commands reach each of them.
+const LIMITS: Limits = Limits {
+    queue_entries_max: 30,
+    queue_bytes_max: 8_000,
+    dedup_window_ms: 2 * DAY_MS,
+    sender_ids_max: 20,
+    chains_max: 2,
+    devices_max: 3,
+    outbox_rows_max: 12,
+    receipt_bytes_max: 500,
+    receipt_age_max_ms: 3 * DAY_MS,
+    device_idle_max_ms: 2 * DAY_MS,
+    texts_per_day_max: 4,
+    media_bytes_max: 200_000,
+};
+
+/// All kinds of commands. Frequent kinds are in the list several times.
+static KINDS: LazyLock<Vec<Kind>> = LazyLock::new(|| {
+    let kinds = kinds().into_iter();
+    let kinds = kinds.flat_map(|kind| vec![kind.clone(); weight(&kind)]);
+    kinds.collect()
+});
+static CONTENTS: LazyLock<Vec<Content>> =
+    LazyLock::new(|| variants(|item: OutboxItem| item.content));
+static MEDIA_STEPS: LazyLock<Vec<Step>> =
+    LazyLock::new(|| variants(|change: ChangeMedia| change.step));
+
+/// The state machine of the shard to which all users of the commands belong.
+#[must_use]
+pub fn machine() -> UserShard {
+    UserShard {
+        shard: ShardId(0),
+        shards: 1,
+        secret: ClusterSecret::default(),
+    }
+}
+
+/// All kinds of commands, without content.
+#[must_use]
+pub fn kinds() -> Vec<Kind> {
+    variants(|command: Command| command.command)
+}
+
+/// Makes commands of bytes, each with the time at which it is proposed. The log ends with the bytes, or with this number of commands.
+/// It begins with accounts, a group and a cluster.
+#[must_use]
+pub fn log(bytes: &[u8], commands_max: usize) -> Vec<(u64, Kind)> {
+    let mut author = Author {
+        bytes: bytes.iter(),
+        now_ms: NOON_MS,
+        state: MemoryStore::new(),
+        row: User::default(),
+        positions: BTreeMap::new(),
+        messages: 0,
+        inbound: 0,
+        requests: Vec::new(),
+    };
+    let mut log: Vec<_> = first().into_iter().map(|kind| (NOON_MS, kind)).collect();
+    log.iter().for_each(|first| author.apply(first));
+    while log.len() < commands_max && !author.bytes.as_slice().is_empty() {
+        // Many commands have the same time, so that there are batches to cut.
+        if author.byte() < 8 {
+            author.now_ms += u64::from(author.byte()) * HOUR_MS / 8;
+        }
+        let command = author.command();
+        let next = (author.now_ms, command);
+        author.apply(&next);
+        log.push(next);
+    }
+    log
+}
+
+/// Takes the next commands with the same time from a log, at most `size`.
+pub fn next_batch(log: &mut &[(u64, Kind)], size: usize) -> Option<Batch> {
+    let rest = *log;
+    let time_ms = rest.first()?.0;
+    let same = rest.iter().take_while(|(at, _)| *at == time_ms).count();
+    let (now, later) = rest.split_at(same.min(size));
+    *log = later;
+    let commands = now.iter().map(|(_, kind)| Command {
+        command: Some(kind.clone()),
+    });
+    Some(Batch {
+        time_ms,
+        ahead_ms: 0,
+        limits: Some(LIMITS),
+        feature_level: roost_base::versions::FEATURE_LEVEL,
+        commands: commands.collect(),
+    })
+}
+
+/// Every variant of the only `oneof` of a message, without content: protobuf reads an empty field as its default.
+fn variants<M: Message + Default, V>(variant: fn(M) -> Option<V>) -> Vec<V> {
+    /// No message of ours has a field with a higher number.
+    const FIELDS: Range<usize> = 1..256;
+    const VARINT: usize = 0;
+    const LENGTH_DELIMITED: usize = 2;
+    let keys = FIELDS.flat_map(|field| [VARINT, LENGTH_DELIMITED].map(|kind| field << 3 | kind));
+    let found = keys.filter_map(|key| {
+        let mut message = Vec::new();
+        prost::encode_length_delimiter(key, &mut message).ok()?;
+        message.push(0);
+        variant(M::decode(&message[..]).ok()?)
+    });
+    found.collect()
+}
+
+fn weight(kind: &Kind) -> usize {
+    match kind {
+        Kind::Send(_) => 24,
+        Kind::Ack(_) | Kind::Inbound(_) => 10,
+        Kind::AddDevice(_) | Kind::ChangeGroup(_) | Kind::ChangeMedia(_) => 6,
+        Kind::RemoveAccount(_) => 1,
+        _ => 2,
+    }
+}
+
+/// Accounts for all but the last person, a group with them, and a cluster of one node.
+fn first() -> Vec<Kind> {
+    let device = |user: &&str| {
+        Kind::AddDevice(AddDevice {
+            user: (*user).to_owned(),
+            name: NAMES[0].to_owned(),
+            key_hash: vec![7; 32].into(),
+            ..AddDevice::default()
+        })
+    };
+    let group = Kind::ChangeGroup(ChangeGroup {
+        group: "group.a".to_owned(),
+        by: "alice".to_owned(),
+        action: Some(change_group::Action::Create(GroupEdit {
+            add: vec!["bob".to_owned(), PHONE.to_owned()],
+            ..GroupEdit::default()
+        })),
+    });
+    let cluster = Kind::Found(Found { plan: Some(plan()) });
+    let devices = USERS[..PEOPLE - 1].iter().map(device);
+    devices.chain([group, cluster]).collect()
+}
+
+/// Makes commands, and remembers what makes later ones valid.
+struct Author<'a> {
+    bytes: Iter<'a, u8>,
+    /// When the next command is proposed.
+    now_ms: u64,
+    /// The state after the commands so far.
+    state: MemoryStore,
+    /// The row of the person who was chosen last.
+    row: User,
+    /// The last position by sender, device, recipient and chain.
+    positions: BTreeMap<(String, u32, String, u64), u64>,
+    /// Number of messages so far.
+    messages: u64,
+    /// The last number of an outbox row from another shard.
+    inbound: u64,
+    /// Hash and time of the requests for PINs.
+    requests: Vec<(Bytes, u64)>,
+}
+
+/// Values.
+impl Author<'_> {
+    fn apply(&mut self, command: &(u64, Kind)) {
+        let batch = next_batch(&mut std::slice::from_ref(command), 1);
+        let mut txn = Txn::new(&self.state, HOME);
+        let applied = machine().apply(&mut txn, &batch.unwrap_or_default());
+        applied.expect("the store is whole");
+        let written = self.state.write(Writes(txn.into_ops()));
+        written.expect("the store is whole");
+    }
+
+    /// The next byte, and zeros after the end.
+    fn byte(&mut self) -> u8 {
+        self.bytes.next().copied().unwrap_or(0)
+    }
+
+    fn of<T: Clone>(&mut self, list: &[T]) -> T {
+        list[usize::from(self.byte()) % list.len()].clone()
+    }
+
+    fn flag(&mut self) -> bool {
+        self.byte() % 2 == 1
+    }
+
+    fn rarely(&mut self) -> bool {
+        self.byte() >= 224
+    }
+
+    /// This value in one of eight cases, otherwise nothing.
+    fn rare<T: Default>(&mut self, value: impl FnOnce(&mut Self) -> T) -> T {
+        if self.rarely() {
+            value(self)
+        } else {
+            T::default()
+        }
+    }
+
+    /// This value in one of four cases, otherwise nothing.
+    fn seldom<T: Default>(&mut self, value: impl FnOnce(&mut Self) -> T) -> T {
+        if self.byte().is_multiple_of(4) {
+            value(self)
+        } else {
+            T::default()
+        }
+    }
+
+    /// Any number below a limit that is not much higher than 256.
+    fn below(&mut self, limit: u64) -> u64 {
+        u64::from(self.byte()) * limit / 256
+    }
+
+    /// Mostly this number, otherwise any.
+    fn mostly(&mut self, usual: u64) -> u64 {
+        match self.byte() {
+            0..=239 => usual,
+            small @ 240..=247 => u64::from(small % 8),
+            large => LARGE[usize::from(large) % LARGE.len()],
+        }
+    }
+
+    fn person(&mut self) -> String {
+        let name = self.of(&USERS[..PEOPLE]);
+        let row = Reader::new(&self.state, HOME).user(name);
+        self.row = row.expect("the store is whole").unwrap_or_default();
+        name.to_owned()
+    }
+
+    fn people(&mut self) -> Vec<String> {
+        (0..self.byte() % 3).map(|_| self.person()).collect()
+    }
+
+    fn group(&mut self) -> String {
+        self.of(&["group.a", "group.a", "group.a", "group.b"])
+            .to_owned()
+    }
+
+    fn user(&mut self) -> String {
+        match self.byte() % 4 {
+            0 => self.group(),
+            _ => self.person(),
+        }
+    }
+
+    /// A member of a group, with the number that the group gives the person if nobody has left it.
+    fn member(&mut self) -> Recipient {
+        let at = usize::from(self.byte()) % PEOPLE;
+        Recipient {
+            user: USERS[at].to_owned(),
+            number: self.mostly(at as u64 + 1),
+            joined_at: self.rare(Self::cursor),
+        }
+    }
+
+    /// Mostly a device of the person who was chosen last.
+    fn device(&mut self) -> u32 {
+        let devices: Vec<_> = self.row.devices.iter().map(|it| it.device).collect();
+        if devices.is_empty() || self.rarely() {
+            self.of(&[1, 2, 3])
+        } else {
+            self.of(&devices)
+        }
+    }
+
+    /// A device that changes the own account, or 0 for an administrator.
+    fn by_device(&mut self) -> u32 {
+        match self.byte() % 4 {
+            0 => 0,
+            _ => self.device(),
+        }
+    }
+
+    fn device_name(&mut self) -> DeviceName {
+        DeviceName {
+            user: self.person(),
+            device: self.device(),
+        }
+    }
+
+    fn name(&mut self) -> String {
+        self.of(&NAMES).to_owned()
+    }
+
+    fn hash(&mut self) -> Bytes {
+        vec![self.byte() % 3; 32].into()
+    }
+
+    /// A hash, mostly absent.
+    fn rare_hash(&mut self) -> Bytes {
+        self.seldom(Self::hash)
+    }
+
+    /// An item of a topic, or rarely none, which stands for the topic itself.
+    fn item_name(&mut self) -> String {
+        if self.rarely() {
+            String::new()
+        } else {
+            self.name()
+        }
+    }
+
+    fn body(&mut self) -> Bytes {
+        vec![b'x'; usize::from(self.byte())].into()
+    }
+
+    /// A place in a queue, if the messages so far were for all people alike.
+    fn cursor(&mut self) -> Option<Cursor> {
+        let likely = self.below(self.messages / PEOPLE as u64 + 8);
+        Some(Cursor {
+            incarnation: self.mostly(1),
+            seq: self.mostly(likely),
+        })
+    }
+
+    /// A place up to `last_seq` in the queue of the person who was chosen last.
+    fn own_cursor(&mut self, last_seq: u64) -> Option<Cursor> {
+        let likely = self.below(last_seq + 1);
+        Some(Cursor {
+            incarnation: self.mostly(self.row.incarnation),
+            seq: self.mostly(likely),
+        })
+    }
+
+    fn range(&mut self) -> v1::Range {
+        let first = 1 + self.below(self.messages + 8);
+        v1::Range {
+            first,
+            last: first + self.below(4),
+        }
+    }
+
+    /// The next jobs of the timetable, of which some are not due yet.
+    fn jobs(&mut self) -> Vec<JobId> {
+        let until_ms = self.now_ms + self.of(&[0, 0, DAY_MS, 30 * DAY_MS]);
+        let jobs = Reader::new(&self.state, HOME).due_jobs(until_ms, None, 32);
+        let jobs = jobs.expect("the store is whole").into_iter();
+        jobs.map(|(id, _)| id).collect()
+    }
+}
+
+/// Commands.
+impl Author<'_> {
+    fn command(&mut self) -> Kind {
+        match self.of(&KINDS) {
+            Kind::Send(_) => Kind::Send(self.send()),
+            Kind::Ack(_) => Kind::Ack(self.ack()),
+            Kind::Read(_) => Kind::Read(self.read()),
+            Kind::ReceiptAck(_) => Kind::ReceiptAck(self.receipt_ack()),
+            Kind::AddDevice(_) => Kind::AddDevice(self.add_device()),
+            Kind::RemoveDevice(_) => Kind::RemoveDevice(self.remove_device()),
+            Kind::RemoveAccount(_) => Kind::RemoveAccount(self.remove_account()),
+            Kind::Expire(_) => Kind::Expire(Expire {
+                users: USERS.map(str::to_owned).to_vec(),
+            }),
+            Kind::Trim(_) => Kind::Trim(Trim { user: self.user() }),
+            Kind::Inbound(_) => Kind::Inbound(self.inbound()),
+            Kind::OutboxTrim(_) => Kind::OutboxTrim(self.outbox_trim()),
+            Kind::SweepIds(SweepIds {}) => Kind::SweepIds(SweepIds {}),
+            Kind::RequestPin(_) => Kind::RequestPin(self.request_pin()),
+            Kind::TakeText(_) => Kind::TakeText(TakeText {
+                request: 1 + self.below(4),
+                is_refund: self.rarely(),
+            }),
+            Kind::LookUp(_) => Kind::LookUp(LookUp {
+                user: self.person(),
+                peers: {
+                    let first = 1_000 * self.below(4);
+                    (first..first + self.of(&[0, 1, 1_100])).collect()
+                },
+                has_happened: self.flag(),
+            }),
+            Kind::Register(_) => Kind::Register(self.register()),
+            Kind::CreateLink(_) => Kind::CreateLink(self.create_link()),
+            Kind::RenameDevice(_) => Kind::RenameDevice(self.rename_device()),
+            Kind::SeeDevice(_) => Kind::SeeDevice(self.see_device()),
+            Kind::SetBlocked(_) => Kind::SetBlocked(self.set_blocked()),
+            Kind::SetLock(_) => Kind::SetLock(self.set_lock()),
+            Kind::Suspend(_) => Kind::Suspend(Suspend {
+                user: self.person(),
+                suspended: self.rarely(),
+            }),
+            Kind::RunJob(_) => Kind::RunJob(RunJob { jobs: self.jobs() }),
+            Kind::FinishJob(_) => Kind::FinishJob(self.finish_job()),
+            Kind::SetContact(_) => Kind::SetContact(self.set_contact()),
+            Kind::Subscribe(_) => Kind::Subscribe(self.subscribe()),
+            Kind::SetProfile(_) => Kind::SetProfile(self.set_profile()),
+            Kind::Publish(_) => Kind::Publish(self.publish()),
+            Kind::Retract(_) => Kind::Retract(self.retract()),
+            Kind::ChangeGroup(_) => Kind::ChangeGroup(self.change_group()),
+            Kind::SetPush(_) => Kind::SetPush(self.set_push()),
+            Kind::WakeDevices(_) => Kind::WakeDevices(WakeDevices {
+                devices: vec![self.device_name(), self.device_name()],
+            }),
+            Kind::ChangeMedia(_) => Kind::ChangeMedia(self.change_media()),
+            Kind::AddAppUser(_) => Kind::AddAppUser(self.add_app_user()),
+            Kind::ChangeService(_) => Kind::ChangeService(self.change_service()),
+            Kind::Found(_) => Kind::Found(Found { plan: Some(plan()) }),
+            Kind::UpdateNode(_) => Kind::UpdateNode(UpdateNode {
+                node: Some(self.node()),
+            }),
+            Kind::JoinNode(_) => Kind::JoinNode(JoinNode {
+                node: Some(self.node()),
+            }),
+            Kind::SetStanding(_) => Kind::SetStanding(self.set_standing()),
+            Kind::RetireNode(_) => Kind::RetireNode(RetireNode {
+                node: self.node().id,
+            }),
+            Kind::StartMove(_) => Kind::StartMove(self.start_move()),
+            Kind::CancelMove(_) => Kind::CancelMove(self.cancel_move()),
+            Kind::FinishMove(_) => Kind::FinishMove(self.finish_move()),
+            Kind::PreferLeader(_) => Kind::PreferLeader(self.prefer_leader()),
+            Kind::RecoverShard(_) => Kind::RecoverShard(self.recover_shard()),
+            Kind::PauseMoves(_) => Kind::PauseMoves(PauseMoves {
+                paused: self.flag(),
+            }),
+            Kind::Compare(Compare {}) => Kind::Compare(Compare {}),
+            Kind::RaiseLevel(_) => Kind::RaiseLevel(self.raise_level()),
+            Kind::NoteBackup(_) => Kind::NoteBackup(NoteBackup {
+                backup_ms: self.now_ms,
+            }),
+            Kind::ChangeAdminToken(_) => Kind::ChangeAdminToken(self.change_admin_token()),
+        }
+    }
+}

@@ -1,0 +1,382 @@
+//! Commands of a user's shard.
+
+use bytes::Bytes;
+use roost_base::auth::ClusterSecret;
+use roost_base::types::ShardId;
+use roost_proto::accounts::{GroupPicture, Profile};
+use roost_proto::storage::change_media::Step;
+use roost_proto::storage::*;
+use roost_proto::v1::{Code, GroupMember, Reference};
+
+use super::{Author, DAY_MS, HOUR_MS, MEDIA_STEPS, PHONE};
+
+impl Author<'_> {
+    pub(super) fn send(&mut self) -> Send {
+        let (from, device, to) = (self.person(), self.device(), self.user());
+        let items = 0..=self.byte() % 3;
+        Send {
+            items: items.map(|_| self.item(&from, device, &to)).collect(),
+            from,
+            device,
+            to,
+            copies: self.flag(),
+            is_restricted: self.rarely(),
+        }
+    }
+
+    pub(super) fn item(&mut self, from: &str, device: u32, to: &str) -> SendItem {
+        let chain = 1 + u64::from(self.rarely());
+        let key = (from.to_owned(), device, to.to_owned(), chain);
+        let next = self.positions.get(&key).map_or(1, |last| last + 1);
+        let position = self.mostly(next);
+        if position == next {
+            self.positions.insert(key, next);
+        }
+        self.messages += 1;
+        let (now, number) = (self.now_ms, self.messages - u64::from(self.rarely()));
+        SendItem {
+            id: format!("m{number}"),
+            chain,
+            position,
+            kind: 1 + i32::from(self.byte() % 5),
+            body: self.body(),
+            sent_at_ms: self.mostly(now),
+            ttl_ms: self.of(&[HOUR_MS, DAY_MS, 30 * DAY_MS]),
+            refuse: self.rare(|_| Code::TooLarge.into()),
+            urgent: self.rarely(),
+            about: self.rarely().then(|| Box::new(self.reference(from))),
+            status_of: self.rare(Self::cursor),
+            last_removal: self.rarely().then(|| self.cursor()).flatten().map(Box::new),
+        }
+    }
+
+    pub(super) fn reference(&mut self, author: &str) -> Reference {
+        Reference {
+            relation: i32::from(self.byte() % 5),
+            author: if self.rarely() {
+                self.person()
+            } else {
+                author.to_owned()
+            },
+            place: self.cursor(),
+        }
+    }
+
+    pub(super) fn ack(&mut self) -> Ack {
+        Ack {
+            user: self.person(),
+            device: self.device(),
+            cursor: self.own_cursor(self.row.next_seq.saturating_sub(1)),
+        }
+    }
+
+    pub(super) fn read(&mut self) -> Read {
+        let (user, device) = (self.person(), self.device());
+        let acknowledged = self.row.devices.iter().map(|it| it.cursor_seq);
+        let up_to = self.own_cursor(acknowledged.min().unwrap_or(0));
+        Read {
+            user,
+            device,
+            from: self.user(),
+            up_to,
+            place: self.cursor(),
+            copies: self.flag(),
+        }
+    }
+
+    pub(super) fn receipt_ack(&mut self) -> ReceiptAck {
+        ReceiptAck {
+            user: self.person(),
+            device: self.device(),
+            revision: self.below(self.row.next_revision + 1),
+        }
+    }
+
+    pub(super) fn add_device(&mut self) -> AddDevice {
+        AddDevice {
+            user: self.person(),
+            name: self.name(),
+            key_hash: vec![7; 32].into(),
+            link_hash: self.rare_hash(),
+            by_device: self.by_device(),
+            has_password: self.rarely(),
+            server_key: self.rare_hash(),
+        }
+    }
+
+    pub(super) fn remove_device(&mut self) -> RemoveDevice {
+        RemoveDevice {
+            user: self.person(),
+            name: self.name(),
+            by_device: self.by_device(),
+        }
+    }
+
+    pub(super) fn remove_account(&mut self) -> RemoveAccount {
+        RemoveAccount {
+            user: self.person(),
+            by_device: self.by_device(),
+            current_hash: self.rare_hash(),
+        }
+    }
+
+    pub(super) fn outbox_trim(&mut self) -> OutboxTrim {
+        let destination = ShardId(0);
+        OutboxTrim {
+            destination: self.of(&[destination, destination.copies()]).0,
+            number: self.below(self.messages + 8),
+        }
+    }
+
+    pub(super) fn request_pin(&mut self) -> RequestPin {
+        let request = Bytes::from(vec![self.requests.len() as u8; 32]);
+        self.requests.push((request.clone(), self.now_ms));
+        RequestPin {
+            user: PHONE.to_owned(),
+            request,
+            network: self.below(4),
+            call: self.below(4),
+        }
+    }
+
+    pub(super) fn register(&mut self) -> Register {
+        let (request, requested_ms) = self.requests.last().cloned().unwrap_or_default();
+        let secret = ClusterSecret::default();
+        let pin = secret.pin(PHONE, &request, self.mostly(requested_ms));
+        Register {
+            user: PHONE.to_owned(),
+            request,
+            attempt: self.below(9),
+            pin_hash: secret.code_hash(PHONE, &pin).to_vec().into(),
+            lock_hash: self.rare_hash(),
+            name: self.name(),
+            key_hash: vec![8 + self.requests.len() as u8 % 64; 32].into(),
+            server_key: self.rare_hash(),
+        }
+    }
+
+    pub(super) fn create_link(&mut self) -> CreateLink {
+        CreateLink {
+            user: self.person(),
+            by_device: self.by_device(),
+            code_hash: self.hash(),
+        }
+    }
+
+    pub(super) fn rename_device(&mut self) -> RenameDevice {
+        RenameDevice {
+            user: self.person(),
+            name: self.name(),
+            new_name: self.name(),
+            by_device: self.by_device(),
+        }
+    }
+
+    pub(super) fn see_device(&mut self) -> SeeDevice {
+        SeeDevice {
+            user: self.person(),
+            device: self.device(),
+            has_left: self.flag(),
+        }
+    }
+
+    pub(super) fn set_blocked(&mut self) -> SetBlocked {
+        SetBlocked {
+            user: self.person(),
+            by_device: self.by_device(),
+            peer: self.person(),
+            blocked: self.flag(),
+        }
+    }
+
+    pub(super) fn set_lock(&mut self) -> SetLock {
+        SetLock {
+            user: self.person(),
+            by_device: self.by_device(),
+            lock_hash: self.rare_hash(),
+            current_hash: self.rare_hash(),
+        }
+    }
+
+    pub(super) fn finish_job(&mut self) -> FinishJob {
+        let (jobs, now) = (self.jobs(), self.now_ms);
+        FinishJob {
+            job: (!jobs.is_empty()).then(|| self.of(&jobs)),
+            retry_at_ms: self.of(&[0, now + 1, now + DAY_MS]),
+            token_is_invalid: self.rarely(),
+        }
+    }
+
+    pub(super) fn set_contact(&mut self) -> SetContact {
+        SetContact {
+            user: self.person(),
+            by_device: self.by_device(),
+            peer: self.person(),
+            name: self.name(),
+            groups: vec![self.name()],
+            removed: self.rarely(),
+        }
+    }
+
+    pub(super) fn subscribe(&mut self) -> Subscribe {
+        Subscribe {
+            user: self.person(),
+            by_device: self.by_device(),
+            peer: self.person(),
+            step: i32::from(self.byte() % 5),
+        }
+    }
+
+    pub(super) fn set_profile(&mut self) -> SetProfile {
+        SetProfile {
+            user: self.person(),
+            by_device: self.by_device(),
+            profile: self.flag().then(|| Profile {
+                name: self.name(),
+                picture: self.body(),
+                picture_type: self.name(),
+                for_contacts: self.flag(),
+                seen_ms: 0,
+                is_unlisted: self.flag(),
+            }),
+        }
+    }
+
+    pub(super) fn publish(&mut self) -> Publish {
+        Publish {
+            user: self.person(),
+            by_device: self.by_device(),
+            topic: self.name(),
+            item: self.item_name(),
+            payload: "x".repeat(usize::from(self.byte())),
+            options: self.flag().then(|| TopicOptions {
+                access: i32::from(self.byte() % 5),
+                items_max: u32::from(self.byte() % 4),
+                is_quiet: self.flag(),
+            }),
+        }
+    }
+
+    pub(super) fn retract(&mut self) -> Retract {
+        Retract {
+            user: self.person(),
+            by_device: self.by_device(),
+            topic: self.name(),
+            item: self.item_name(),
+        }
+    }
+
+    pub(super) fn change_group(&mut self) -> ChangeGroup {
+        ChangeGroup {
+            group: self.group(),
+            by: self.person(),
+            action: Some(match self.byte() % 16 {
+                0 | 1 => change_group::Action::Create(self.group_edit()),
+                2 => change_group::Action::Invite(self.hash()),
+                3 => change_group::Action::Join(self.hash()),
+                4..=7 => change_group::Action::Manage(self.group_edit()),
+                _ => change_group::Action::Edit(self.group_edit()),
+            }),
+        }
+    }
+
+    fn group_edit(&mut self) -> GroupEdit {
+        GroupEdit {
+            name: self.name(),
+            add: self.people(),
+            remove: self.seldom(Self::people),
+            roles: self.seldom(|it| {
+                vec![GroupMember {
+                    user: it.person(),
+                    role: i32::from(it.byte() % 4),
+                    is_invited: false,
+                }]
+            }),
+            only_admins_post: self.rarely().then(|| self.flag()),
+            picture: self.rarely().then(|| GroupPicture {
+                picture: self.body(),
+                picture_type: self.name(),
+            }),
+        }
+    }
+
+    pub(super) fn add_app_user(&mut self) -> AddAppUser {
+        AddAppUser {
+            user: self.person(),
+            name: self.name(),
+            device: self.flag().then(|| TokenDevice {
+                name: self.name(),
+                key_hash: self.hash(),
+                token_hash: self.hash(),
+                expires_ms: self.now_ms + self.below(4) * HOUR_MS / 12,
+            }),
+        }
+    }
+
+    pub(super) fn change_service(&mut self) -> ChangeService {
+        let change = match self.byte() % 3 {
+            0 => service_change::Change::Grant(ServiceToken {
+                name: self.name(),
+                hash: self.hash(),
+                rights: vec![i32::from(self.byte() % 5)],
+            }),
+            1 => service_change::Change::Revoke(self.name()),
+            _ => service_change::Change::Webhook(Webhook {
+                url: self.name(),
+                salt: self.below(2),
+            }),
+        };
+        ChangeService {
+            user: self.person(),
+            key_hash: vec![9; 32].into(),
+            change: Some(ServiceChange {
+                change: Some(change),
+            }),
+        }
+    }
+
+    pub(super) fn set_push(&mut self) -> SetPush {
+        SetPush {
+            user: self.person(),
+            by_device: self.device(),
+            service: i32::from(self.byte() % 5),
+            token: self.name(),
+        }
+    }
+
+    pub(super) fn change_media(&mut self) -> ChangeMedia {
+        ChangeMedia {
+            user: self.person(),
+            by_device: self.by_device(),
+            id: self.name(),
+            step: Some(match self.of(&MEDIA_STEPS) {
+                Step::Begin(_) => Step::Begin(self.media()),
+                Step::Whole(_) => Step::Whole(self.hash()),
+                Step::Forget(_) => Step::Forget(true),
+                Step::Share(_) => Step::Share(self.user()),
+                Step::Release(_) => Step::Release(self.device_name()),
+                Step::Move(_) => Step::Move(true),
+            }),
+        }
+    }
+
+    pub(super) fn media(&mut self) -> Media {
+        Media {
+            size: u64::from(self.byte()) * 1000,
+            r#type: "image/jpeg".to_owned(),
+            digest: self.rare_hash(),
+            reader: if self.flag() {
+                self.user()
+            } else {
+                String::new()
+            },
+            is_whole: false,
+            expires_ms: 0,
+            ttl_ms: self.of(&[HOUR_MS, DAY_MS]),
+            released: Vec::new(),
+            is_in_bucket: false,
+            sent_in: Bytes::new(),
+            sent_at: 0,
+        }
+    }
+}

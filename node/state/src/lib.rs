@@ -1,0 +1,18 @@
+//! The replicated state machines, their key layout, and the placement planner.
+//!
+//! Everything here is deterministic: the same log produces the same bytes on every replica. The
+//! crate does not depend on RocksDB or openraft, and its `clippy.toml` forbids clocks and
+//! randomness.
+
+pub mod command_generator;
+pub mod meta;
+pub mod placement;
+pub mod shard;
+pub mod storage;
+#[cfg(any(test, feature = "test-util"))]
+pub mod testing;
+
+/// The allocator of the binary, so that instruction counts match it.
+#[cfg(test)]
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

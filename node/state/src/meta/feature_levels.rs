@@ -1,0 +1,158 @@
+//! The active feature level: the cluster uses the formats of this level, whatever newer ones its programs know.
+
+use roost_base::versions;
+use roost_proto::storage::{ClusterState, NodeRecord, Outcome, RaiseLevel, Standing};
+use roost_proto::v1::Code;
+
+use crate::shard::{done, refused};
+
+/// How long all nodes must have understood a higher level before it becomes active by itself. Until then they can go back.
+pub const RAISE_AFTER_MS: u64 = 24 * 3_600_000;
+
+/// Refuses a node whose program does not understand the active level.
+pub(super) fn check(cluster: &ClusterState, node: &NodeRecord) -> Result<(), Outcome> {
+    let (min, max) = (node.feature_level_min, node.feature_level);
+    let checked = versions::check_active(cluster.active_level, min, max);
+    checked.map_err(|why| refused(Code::Forbidden, &why))
+}
+
+/// Raises the active level, at once or after [`RAISE_AFTER_MS`]. `now_ms` is shard time.
+pub(super) fn raise(cluster: &mut ClusterState, raise: &RaiseLevel, now_ms: u64) -> Outcome {
+    if raise.level <= cluster.active_level {
+        return done(false);
+    }
+    let behind = behind(cluster, raise.level);
+    if !behind.is_empty() {
+        let (level, names) = (raise.level, behind.join(", "));
+        let why = format!(
+            "not all nodes understand feature level {level}: upgrade {names}, or remove a node that never returns with `roost node \
+             remove --lost`"
+        );
+        return refused(Code::Forbidden, &why);
+    }
+    if raise.waits && cluster.upgraded_ms == 0 {
+        cluster.upgraded_ms = now_ms;
+        cluster.epoch += 1;
+    } else if !raise.waits || now_ms >= cluster.upgraded_ms.saturating_add(RAISE_AFTER_MS) {
+        cluster.active_level = raise.level;
+        cluster.upgraded_ms = 0;
+        cluster.epoch += 1;
+    }
+    done(false)
+}
+
+/// Ends the wait for a higher level if a node has gone back, or has joined with an older program.
+pub(super) fn note_records(cluster: &mut ClusterState) {
+    let next = cluster.active_level.saturating_add(1);
+    if !behind(cluster, next).is_empty() {
+        cluster.upgraded_ms = 0;
+    }
+}
+
+/// The names of the nodes that do not understand a level. Silent nodes count, because they may return; lost ones never do.
+fn behind(cluster: &ClusterState, level: u32) -> Vec<&str> {
+    let members = cluster.nodes.iter();
+    let live = members.filter(|member| member.standing() != Standing::Lost);
+    let records = live.filter_map(|member| member.record.as_ref());
+    let behind = records.filter(|node| node.feature_level < level);
+    behind.map(|node| node.name.as_str()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use roost_proto::storage::command::Command as Kind;
+    use roost_proto::storage::{Command, SetStanding, UpdateNode, outcome};
+
+    use super::*;
+    use crate::testing::{NOON_MS, node};
+
+    fn record(number: u8, feature_level: u32) -> NodeRecord {
+        NodeRecord {
+            id: node(number).to_string(),
+            name: format!("n{number}"),
+            peer_address: format!("n{number}:7500"),
+            feature_level_min: 1,
+            feature_level,
+            ..NodeRecord::default()
+        }
+    }
+
+    /// Three nodes, of which the last understands only level 1.
+    fn cluster() -> ClusterState {
+        let nodes = vec![record(1, 2), record(2, 2), record(3, 1)];
+        let plan = crate::placement::plan(String::new(), nodes, 1, 3, bytes::Bytes::new());
+        ClusterState {
+            epoch: 1,
+            ..crate::placement::founded(&plan.expect("a plan"))
+        }
+    }
+
+    /// The refusal of a command, if there is one.
+    fn apply(cluster: &mut ClusterState, kind: Kind, now_ms: u64) -> Option<String> {
+        let command = Command {
+            command: Some(kind),
+        };
+        match super::super::dispatch(cluster, &command, now_ms).outcome {
+            Some(outcome::Outcome::Refused(error)) => Some(error.message),
+            _ => None,
+        }
+    }
+
+    fn runs(number: u8, level: u32) -> Kind {
+        let node = Some(record(number, level));
+        Kind::UpdateNode(UpdateNode { node })
+    }
+
+    fn raise(waits: bool) -> Kind {
+        Kind::RaiseLevel(RaiseLevel { level: 2, waits })
+    }
+
+    #[test]
+    fn the_level_rises_only_when_all_nodes_understand_it_and_then_none_goes_back() {
+        let mut cluster = cluster();
+        assert_eq!(cluster.active_level, 1);
+        let refusal = apply(&mut cluster, raise(false), NOON_MS).expect("n3 is behind");
+        assert!(refusal.contains("upgrade n3,"), "{refusal}");
+        assert_eq!(apply(&mut cluster, runs(3, 2), NOON_MS), None);
+        assert_eq!(cluster.active_level, 1);
+        assert_eq!(apply(&mut cluster, raise(false), NOON_MS), None);
+        assert_eq!(cluster.active_level, 2);
+        // A member, and a new node.
+        for number in [3, 4] {
+            let refusal = apply(&mut cluster, runs(number, 1), NOON_MS).expect("too old");
+            assert!(refusal.contains("run the newer program"), "{refusal}");
+        }
+    }
+
+    #[test]
+    fn a_lost_node_holds_nothing_up() {
+        let mut cluster = cluster();
+        let lost = Kind::SetStanding(SetStanding {
+            node: node(3).to_string(),
+            standing: Standing::Lost.into(),
+            accepts_loss: false,
+        });
+        assert_eq!(apply(&mut cluster, lost, NOON_MS), None);
+        assert_eq!(apply(&mut cluster, raise(false), NOON_MS), None);
+        assert_eq!(cluster.active_level, 2);
+    }
+
+    #[test]
+    fn the_day_begins_again_when_a_node_goes_back() {
+        let mut cluster = cluster();
+        let later_ms = NOON_MS + RAISE_AFTER_MS;
+        for (kind, now_ms, level) in [
+            (runs(3, 2), NOON_MS, 1),
+            (raise(true), NOON_MS, 1),
+            (raise(true), later_ms - 1, 1),
+            (runs(1, 1), later_ms - 1, 1),
+            (runs(1, 2), later_ms - 1, 1),
+            (raise(true), later_ms, 1),
+            (raise(true), later_ms + RAISE_AFTER_MS - 1, 1),
+            (raise(true), later_ms + RAISE_AFTER_MS, 2),
+        ] {
+            assert_eq!(apply(&mut cluster, kind, now_ms), None);
+            assert_eq!(cluster.active_level, level, "at {now_ms}");
+        }
+    }
+}

@@ -1,0 +1,189 @@
+//! The meta shard's state machine: cluster id, nodes, replica ids, placement. It is pure, like the one in `shard`.
+//!
+//! The whole state is one row. Every change raises the epoch. The founding plan is its first content. Then nodes join
+//! and leave ([`nodes`]), and replicas of shards move between them ([`moves`]). The id of a replica or of a node that has
+//! left is never used again. [`feature_levels`] decides which formats the cluster uses.
+
+mod feature_levels;
+mod moves;
+mod nodes;
+mod queries;
+#[cfg(test)]
+mod tests;
+
+pub use feature_levels::RAISE_AFTER_MS;
+use roost_base::auth::AdminToken;
+use roost_proto::storage::command::Command as Kind;
+use roost_proto::storage::{
+    Applied, Batch, ChangeAdminToken, ClusterState, Command, Found, Outcome,
+};
+use roost_proto::v1::Code;
+
+use crate::placement;
+use crate::shard::{AHEAD, BatchOutcome, Effects, Leap, Machine, Txn, done, level_after, refused};
+use crate::storage::Error;
+use crate::storage::keys::Key;
+
+/// The state machine of the meta shard.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MetaShard;
+
+impl Machine for MetaShard {
+    fn apply(&self, txn: &mut Txn<'_>, batch: &Batch) -> Result<BatchOutcome, Error> {
+        let (applied_key, cluster_key) = (Key::Applied(txn.home()), Key::Cluster(txn.home()));
+        let mut applied: Applied = txn.hot(&applied_key)?.unwrap_or_default();
+        applied.time_ms = applied.time_ms.max(batch.time_ms);
+        applied.level = level_after(&applied, batch)?;
+        txn.put_hot(&applied_key, applied.clone());
+
+        let before: ClusterState = txn.row(&cluster_key)?.unwrap_or_default();
+        let mut cluster = before.clone();
+        let outcomes = batch.commands.iter();
+        let outcomes = outcomes
+            .map(|command| dispatch(&mut cluster, command, applied.time_ms))
+            .collect();
+        let compares = |command: &Command| matches!(command.command, Some(Kind::Compare(_)));
+        let mut effects = Effects {
+            freezes: batch.commands.iter().any(compares),
+            ..Effects::default()
+        };
+        if cluster != before {
+            txn.put_row(&cluster_key, &cluster);
+            effects.cluster = Some(cluster);
+        }
+        Ok(BatchOutcome { outcomes, effects })
+    }
+
+    fn renumber(
+        &self,
+        txn: &mut Txn<'_>,
+        _: Leap,
+        _: Option<&str>,
+    ) -> Result<Option<String>, Error> {
+        let key = Key::Cluster(txn.home());
+        if let Some(mut cluster) = txn.row::<ClusterState>(&key)? {
+            recover(&mut cluster);
+            txn.put_row(&key, &cluster);
+        }
+        Ok(None)
+    }
+
+    fn is_watched_everywhere(&self) -> bool {
+        true
+    }
+}
+
+/// The meta shard during its recovery, with what its node has heard of a newer state. A token that was ended stays so, and the formats that
+/// user shards have begun to use stay active.
+#[derive(Debug)]
+pub struct Recovering {
+    /// `None` if it was never changed.
+    pub admin_token: Option<AdminToken>,
+    /// See [`versions`](roost_base::versions).
+    pub active_level: u32,
+}
+
+impl Machine for Recovering {
+    fn apply(&self, txn: &mut Txn<'_>, batch: &Batch) -> Result<BatchOutcome, Error> {
+        MetaShard.apply(txn, batch)
+    }
+
+    fn renumber(
+        &self,
+        txn: &mut Txn<'_>,
+        leap: Leap,
+        after: Option<&str>,
+    ) -> Result<Option<String>, Error> {
+        let key = Key::Cluster(txn.home());
+        // Epochs do not tell which is newer: the end of this log may never have been committed.
+        if let Some(mut cluster) = txn.row::<ClusterState>(&key)? {
+            if let Some(token) = &self.admin_token {
+                set_admin_token(&mut cluster, token);
+            }
+            cluster.active_level = cluster.active_level.max(self.active_level);
+            txn.put_row(&key, &cluster);
+        }
+        MetaShard.renumber(txn, leap, after)
+    }
+}
+
+/// Continues with an old copy of the cluster's state. Nodes know states by their epochs, and rows on their disks by the ids of replicas.
+/// Replicas may have moved since, and their data on the old nodes is deleted. So no node deletes a replica of a shard before the shard's
+/// leader has told where its replicas are.
+pub fn recover(cluster: &mut ClusterState) {
+    cluster.epoch += AHEAD;
+    cluster.next_replica += AHEAD;
+    for placed in &mut cluster.placement {
+        placed.is_outdated = true;
+    }
+}
+
+/// Applies one command to the cluster's state. `now_ms` is shard time.
+pub fn dispatch(cluster: &mut ClusterState, command: &Command, now_ms: u64) -> Outcome {
+    match &command.command {
+        Some(Kind::Found(command)) => found(cluster, command),
+        // Otherwise a node that joins early would take the plan's place.
+        _ if cluster.epoch == 0 => {
+            refused(Code::Unavailable, "the cluster's plan is not recorded yet")
+        }
+        Some(Kind::JoinNode(command)) => nodes::join(cluster, command),
+        Some(Kind::UpdateNode(command)) => nodes::update(cluster, command),
+        Some(Kind::SetStanding(command)) => nodes::set_standing(cluster, command),
+        Some(Kind::RetireNode(command)) => nodes::retire(cluster, command),
+        Some(Kind::StartMove(command)) => moves::start(cluster, command),
+        Some(Kind::CancelMove(command)) => moves::cancel(cluster, command),
+        Some(Kind::FinishMove(command)) => moves::finish(cluster, command),
+        Some(Kind::PreferLeader(command)) => moves::prefer_leader(cluster, command),
+        Some(Kind::RecoverShard(command)) => moves::recover(cluster, command, now_ms),
+        Some(Kind::PauseMoves(command)) => moves::pause(cluster, command),
+        Some(Kind::RaiseLevel(command)) => feature_levels::raise(cluster, command, now_ms),
+        Some(Kind::NoteBackup(command)) => note_backup(cluster, command.backup_ms),
+        Some(Kind::ChangeAdminToken(command)) => change_admin_token(cluster, command),
+        Some(Kind::Compare(_)) => done(false),
+        _ => refused(Code::Internal, "a command for a user shard"),
+    }
+}
+
+fn note_backup(cluster: &mut ClusterState, backup_ms: u64) -> Outcome {
+    if cluster.backup_ms != backup_ms {
+        cluster.backup_ms = backup_ms;
+        cluster.epoch += 1;
+    }
+    done(false)
+}
+
+/// If another command came first, the old token has ended, too.
+fn change_admin_token(cluster: &mut ClusterState, change: &ChangeAdminToken) -> Outcome {
+    let Ok(token) = AdminToken::parse(&change.token) else {
+        return refused(Code::Invalid, "the command has no valid token");
+    };
+    if cluster.admin_token_hash == change.old_hash && cluster.admin_token != change.token {
+        set_admin_token(cluster, &token);
+        cluster.epoch += 1;
+    }
+    done(false)
+}
+
+fn set_admin_token(cluster: &mut ClusterState, token: &AdminToken) {
+    cluster.admin_token_hash = token.hash().as_bytes().to_vec().into();
+    cluster.admin_token = token.reveal();
+}
+
+/// Stores the first plan. A later plan changes nothing, and is refused if it is for another cluster.
+fn found(cluster: &mut ClusterState, found: &Found) -> Outcome {
+    let Some(plan) = &found.plan else {
+        return refused(Code::Invalid, "the command has no plan");
+    };
+    if cluster.epoch == 0 {
+        *cluster = ClusterState {
+            epoch: 1,
+            ..placement::founded(plan)
+        };
+    }
+    // Nodes and placement may have changed since, so only the cluster ids are compared.
+    if cluster.cluster_id == plan.cluster_id {
+        done(false)
+    } else {
+        refused(Code::AlreadyExists, "another cluster was founded here")
+    }
+}

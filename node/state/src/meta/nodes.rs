@@ -1,0 +1,152 @@
+//! The nodes of the cluster: they join, change their records and standings, and leave.
+
+use roost_base::types::NodeId;
+use roost_proto::storage::{
+    ClusterState, JoinNode, Member, NodeRecord, Outcome, RetireNode, SetStanding, Standing,
+    UpdateNode,
+};
+use roost_proto::v1::Code;
+
+use super::feature_levels;
+use super::queries::{is_lost, left_without_majority, member};
+use crate::shard::{done, refused};
+
+/// What every command hears that would use a lost disk again.
+const LOST: &str = "this node's disk counts as lost, and is never used again";
+
+/// Adds a node. A node that has joined before only updates its record.
+pub(super) fn join(cluster: &mut ClusterState, join: &JoinNode) -> Outcome {
+    let Some(node) = &join.node else {
+        return refused(Code::Invalid, "the command has no node");
+    };
+    if NodeId::parse(&node.id).is_err() {
+        return refused(Code::Invalid, "the node has no valid id");
+    }
+    if cluster.retired.contains(&node.id) {
+        return refused(
+            Code::Forbidden,
+            "this node has left the cluster, and its id is never admitted again",
+        );
+    }
+    if is_lost(cluster, &node.id) {
+        return refused(Code::Forbidden, LOST);
+    }
+    if let Some(taken) = taken(cluster, node) {
+        return refused(Code::AlreadyExists, taken);
+    }
+    if member(cluster, &node.id).is_some() {
+        return put_record(cluster, node);
+    }
+    if let Err(refused) = feature_levels::check(cluster, node) {
+        return refused;
+    }
+    cluster.nodes.push(Member {
+        record: Some(node.clone()),
+        standing: Standing::Serving.into(),
+    });
+    feature_levels::note_records(cluster);
+    cluster.epoch += 1;
+    done(false)
+}
+
+/// What the node would share with another node that is not lost.
+fn taken(cluster: &ClusterState, node: &NodeRecord) -> Option<&'static str> {
+    let members = cluster.nodes.iter();
+    let live = members.filter(|other| other.standing() != Standing::Lost);
+    let records = live.filter_map(|other| other.record.as_ref());
+    let others: Vec<_> = records.filter(|other| other.id != node.id).collect();
+    if others.iter().any(|other| other.name == node.name) {
+        return Some("another node of the cluster has this name");
+    }
+    let is_taken = others
+        .iter()
+        .any(|other| other.peer_address == node.peer_address);
+    is_taken.then_some("another node of the cluster has this peer address")
+}
+
+/// Stores what a node of the cluster tells of itself. A node that has joined after the copy was written from which the meta shard was
+/// recovered joins again.
+pub(super) fn update(cluster: &mut ClusterState, update: &UpdateNode) -> Outcome {
+    match &update.node {
+        Some(node) if member(cluster, &node.id).is_some() => put_record(cluster, node),
+        node => join(cluster, &JoinNode { node: node.clone() }),
+    }
+}
+
+fn put_record(cluster: &mut ClusterState, node: &NodeRecord) -> Outcome {
+    if let Err(refused) = feature_levels::check(cluster, node) {
+        return refused;
+    }
+    let Some(known) = member(cluster, &node.id) else {
+        return unknown();
+    };
+    if known.record.as_ref() != Some(node) {
+        known.record = Some(node.clone());
+        feature_levels::note_records(cluster);
+        cluster.epoch += 1;
+    }
+    done(false)
+}
+
+/// Changes what a node is used for. *Lost* is final: the node's replicas are created again from the others, so its disk may lack
+/// messages and votes. It is refused if a shard could not do that, unless the command accepts the loss.
+pub(super) fn set_standing(cluster: &mut ClusterState, set: &SetStanding) -> Outcome {
+    let standing = set.standing();
+    if standing == Standing::Unspecified {
+        return refused(Code::Invalid, "the command has no standing");
+    }
+    let Some(before) = member(cluster, &set.node).map(|known| known.standing()) else {
+        return unknown();
+    };
+    if before == standing {
+        return done(false);
+    }
+    if before == Standing::Lost {
+        return refused(Code::Forbidden, LOST);
+    }
+    if standing == Standing::Lost
+        && !set.accepts_loss
+        && let Some(shard) = left_without_majority(cluster, &set.node)
+    {
+        let why = format!(
+            "without this disk, shard {shard} would have no majority of its replicas, and serve nobody. Bring back this disk or \
+             the others that are missing. If they are lost for good, see `roost shard recover --help`"
+        );
+        return refused(Code::Forbidden, &why);
+    }
+    if let Some(known) = member(cluster, &set.node) {
+        known.set_standing(standing);
+        cluster.epoch += 1;
+    }
+    done(false)
+}
+
+/// Removes a node for ever that leaves or is lost, once all its replicas have moved away.
+pub(super) fn retire(cluster: &mut ClusterState, retire: &RetireNode) -> Outcome {
+    let id = &retire.node;
+    if cluster.retired.contains(id) {
+        return done(false);
+    }
+    match member(cluster, id).map(|known| known.standing()) {
+        None => return unknown(),
+        Some(Standing::Leaving | Standing::Lost) => {}
+        Some(_) => return refused(Code::Forbidden, "the node stays in the cluster"),
+    }
+    let mut placed = cluster.placement.iter().flat_map(|shard| &shard.replicas);
+    if placed.any(|replica| replica.node == *id) {
+        return refused(Code::Unavailable, "the node still holds replicas");
+    }
+    if cluster.moves.iter().any(|known| known.node == *id) {
+        return refused(Code::Unavailable, "a replica still moves to the node");
+    }
+    cluster
+        .nodes
+        .retain(|member| member.record.as_ref().is_none_or(|node| node.id != *id));
+    cluster.retired.push(id.clone());
+    cluster.epoch += 1;
+    done(false)
+}
+
+fn unknown() -> Outcome {
+    refused(Code::NotFound, "no node of this cluster has this id")
+}

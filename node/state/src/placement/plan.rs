@@ -1,0 +1,148 @@
+//! The plan of a cluster: everything that its creation decides, in one value that every founding node stores.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use roost_base::types::NodeId;
+use roost_proto::storage::{ClusterState, Member, NodeRecord, Plan, Standing};
+
+use super::planner::{Node, place};
+
+/// Why no cluster can be created with these settings.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PlanError {
+    /// Not a power of two, or zero.
+    #[error("cluster.shards is {0}: it must be a power of two")]
+    Shards(u32),
+    /// Zero.
+    #[error("cluster.replication_factor is 0: it must be at least 1")]
+    ReplicationFactor,
+    /// No node, or the same node twice.
+    #[error("a cluster is created from one or more nodes, each named once")]
+    Nodes,
+    /// A record without a node id.
+    #[error("a founding node gave no valid node id")]
+    NodeId,
+}
+
+/// The plan of a new cluster. The same arguments give the same bytes on every node, in whatever order the nodes are
+/// given.
+///
+/// # Errors
+/// [`PlanError`] names the wrong setting.
+pub fn plan(
+    cluster_id: String,
+    mut nodes: Vec<NodeRecord>,
+    shards: u32,
+    replication_factor: u32,
+    admin_token_hash: Bytes,
+) -> Result<Plan, PlanError> {
+    if !shards.is_power_of_two() {
+        return Err(PlanError::Shards(shards));
+    }
+    if replication_factor == 0 {
+        return Err(PlanError::ReplicationFactor);
+    }
+    let ids: Result<BTreeSet<NodeId>, _> = nodes.iter().map(|n| NodeId::parse(&n.id)).collect();
+    let ids = ids.map_err(|_| PlanError::NodeId)?;
+    if ids.is_empty() || ids.len() != nodes.len() {
+        return Err(PlanError::Nodes);
+    }
+    nodes.sort_by(|a, b| a.id.cmp(&b.id));
+    let zones = nodes.iter().map(|node| node.zone.clone());
+    let healthy: Vec<Node> = ids
+        .into_iter()
+        .zip(zones)
+        .map(|(id, zone)| Node::new(id, zone))
+        .collect();
+    let placement = place(&healthy, shards, replication_factor);
+    let replicas = placement.iter().flat_map(|shard| &shard.replicas);
+    let last_replica = replicas.map(|replica| replica.replica).max();
+    let levels = nodes.iter().map(|node| node.feature_level);
+    Ok(Plan {
+        active_level: levels.min().unwrap_or_default(),
+        restorations: Vec::new(),
+        cluster_id,
+        shards,
+        replication_factor,
+        nodes,
+        next_replica: last_replica.unwrap_or(0) + 1,
+        placement,
+        admin_token_hash,
+        secret: Bytes::new(),
+    })
+}
+
+/// The state of a cluster that was just created from this plan. Its epoch is 0: the meta shard has not recorded it yet.
+#[must_use]
+pub fn founded(plan: &Plan) -> ClusterState {
+    let member = |node: &NodeRecord| Member {
+        record: Some(node.clone()),
+        standing: Standing::Serving.into(),
+    };
+    ClusterState {
+        cluster_id: plan.cluster_id.clone(),
+        epoch: 0,
+        shards: plan.shards,
+        replication_factor: plan.replication_factor,
+        admin_token_hash: plan.admin_token_hash.clone(),
+        secret: plan.secret.clone(),
+        nodes: plan.nodes.iter().map(member).collect(),
+        placement: plan.placement.clone(),
+        next_replica: plan.next_replica,
+        moves: Vec::new(),
+        retired: Vec::new(),
+        moves_paused: false,
+        recoveries: Vec::new(),
+        active_level: plan.active_level,
+        upgraded_ms: 0,
+        backup_ms: plan.restorations.last().map_or(0, |last| last.backup_ms),
+        restorations: plan.restorations.clone(),
+        admin_token: String::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record(seed: u8) -> NodeRecord {
+        NodeRecord {
+            id: NodeId::from_random([seed; 16]).to_string(),
+            ..NodeRecord::default()
+        }
+    }
+
+    fn make(nodes: Vec<NodeRecord>, shards: u32, factor: u32) -> Result<Plan, PlanError> {
+        plan("c".to_owned(), nodes, shards, factor, Bytes::new())
+    }
+
+    #[test]
+    fn the_same_nodes_in_any_order_make_the_same_plan() {
+        let plan = make(vec![record(1), record(2), record(3)], 4, 3).expect("fits");
+        assert_eq!(
+            make(vec![record(3), record(1), record(2)], 4, 3),
+            Ok(plan.clone())
+        );
+        assert_eq!((plan.next_replica, plan.placement.len()), (16, 5));
+    }
+
+    #[test]
+    fn the_reason_why_a_cluster_cannot_be_planned_is_named() {
+        assert_eq!(make(vec![record(1)], 3, 1), Err(PlanError::Shards(3)));
+        assert_eq!(make(vec![record(1)], 0, 1), Err(PlanError::Shards(0)));
+        assert_eq!(
+            make(vec![record(1)], 4, 0),
+            Err(PlanError::ReplicationFactor)
+        );
+        assert_eq!(make(vec![], 4, 1), Err(PlanError::Nodes));
+        assert_eq!(
+            make(vec![record(1), record(1)], 4, 1),
+            Err(PlanError::Nodes)
+        );
+        assert_eq!(
+            make(vec![NodeRecord::default()], 4, 1),
+            Err(PlanError::NodeId)
+        );
+    }
+}

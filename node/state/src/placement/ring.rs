@@ -1,0 +1,128 @@
+//! The hash ring: for each shard all nodes in order of preference. The order changes little when a node joins or
+//! leaves.
+//!
+//! The `consistent_hash` crate holds the ring. The hash is defined here, as XXH3-64 over explicit bytes, because the
+//! standard library's `Hash` guarantees no stability.
+
+use std::hash::{Hash, Hasher};
+
+use consistent_hash::{Node, RingHash, StaticHashRing};
+use roost_base::types::{NodeId, ShardId};
+use smallvec::SmallVec;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// Points of each node on the ring. Few are enough, because the ring only decides between equally loaded nodes.
+const VIRTUAL_NODES: u32 = 32;
+
+/// A ring over a set of nodes.
+pub(super) struct Ring(StaticHashRing<'static, NodeKey, (), ExplicitHash>);
+
+impl Ring {
+    /// The order of the nodes and duplicates make no difference.
+    pub(super) fn new(nodes: &[NodeId]) -> Self {
+        let mut nodes = nodes.to_vec();
+        // The crate also drops duplicates, but then leaves the nodes out of order.
+        nodes.sort_unstable();
+        nodes.dedup();
+        let nodes = nodes.into_iter().map(|id| {
+            let node = Node::new(NodeKey(id));
+            node.quantity(VIRTUAL_NODES as usize)
+        });
+        Self(StaticHashRing::new(ExplicitHash, nodes))
+    }
+
+    /// All nodes, each once, the most preferred first.
+    pub(super) fn preference(&self, shard: ShardId) -> impl Iterator<Item = NodeId> + '_ {
+        self.0
+            .calc_candidates(&ShardKey(shard))
+            .map(|node| node.key.0)
+    }
+}
+
+/// Hashed as `n`, the 16 bytes of the id; a virtual node adds its number (4 bytes, little-endian).
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct NodeKey(NodeId);
+
+/// Hashed as `s`, the shard's number (4 bytes, little-endian).
+struct ShardKey(ShardId);
+
+impl Hash for NodeKey {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        state.write(b"n");
+        state.write(self.0.as_bytes());
+    }
+}
+
+impl Hash for ShardKey {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        state.write(b"s");
+        state.write(&self.0.0.to_le_bytes());
+    }
+}
+
+struct ExplicitHash;
+
+impl RingHash for ExplicitHash {
+    fn hash_item<T: Hash>(&self, item: &T) -> u64 {
+        let mut bytes = Collected::default();
+        item.hash(&mut bytes);
+        bytes.finish()
+    }
+
+    fn hash_vnode<K: Hash>(&self, node_key: &K, vnode_seq: usize) -> u64 {
+        let number = u32::try_from(vnode_seq).expect("a node has few virtual nodes");
+        let mut bytes = Collected::default();
+        node_key.hash(&mut bytes);
+        bytes.write(&number.to_le_bytes());
+        bytes.finish()
+    }
+}
+
+/// The keys write only byte slices, so this collects exactly the bytes that their docs name. They fit without an
+/// allocation: with one, building a large ring takes more than twice as long.
+#[derive(Default)]
+struct Collected(SmallVec<[u8; 24]>);
+
+impl Hasher for Collected {
+    fn finish(&self) -> u64 {
+        xxh3_64(&self.0)
+    }
+
+    fn write(&mut self, bytes: &[u8]) {
+        self.0.extend_from_slice(bytes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Golden values: the hashed bytes and the hash must not change by accident.
+    #[test]
+    fn the_hash_is_stable() {
+        let node = NodeKey(NodeId::from_random([1; 16]));
+        let mut spelled = b"n".to_vec();
+        spelled.extend_from_slice(node.0.as_bytes());
+        spelled.extend_from_slice(&[5, 0, 0, 0]);
+        assert_eq!(ExplicitHash.hash_vnode(&node, 5), xxh3_64(&spelled));
+        let shard = ExplicitHash.hash_item(&ShardKey(ShardId(0x0102)));
+        assert_eq!(shard, xxh3_64(&[b's', 2, 1, 0, 0]));
+        assert_eq!(shard, GOLDEN_SHARD_HASH);
+        assert_eq!(ExplicitHash.hash_vnode(&node, 5), GOLDEN_NODE_HASH);
+    }
+
+    const GOLDEN_SHARD_HASH: u64 = 1_656_904_873_114_429_539;
+    const GOLDEN_NODE_HASH: u64 = 17_760_699_869_469_003_682;
+
+    #[test]
+    fn every_node_once_and_in_an_order_that_survives_a_loss() {
+        let nodes: Vec<_> = (1..=5).map(|n| NodeId::from_random([n; 16])).collect();
+        let (all, fewer) = (Ring::new(&nodes), Ring::new(&nodes[1..]));
+        for shard in (0..64).map(ShardId) {
+            let mut order: Vec<_> = all.preference(shard).collect();
+            assert_eq!(order.len(), 5);
+            order.retain(|node| *node != nodes[0]);
+            assert_eq!(order, fewer.preference(shard).collect::<Vec<_>>());
+        }
+    }
+}

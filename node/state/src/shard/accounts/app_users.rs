@@ -1,0 +1,111 @@
+//! The accounts of an app's own users, and the devices that its tokens add.
+//!
+//! A node has checked the token's signature. The shard decides whether the token is still valid, and remembers it for as long as it can
+//! be. So a token adds one device, whichever nodes it is shown to.
+
+use roost_base::types::APP_USER;
+use roost_proto::accounts::Profile;
+use roost_proto::storage::{AddAppUser, AddDevice, Outcome, TokenDevice, UsedToken, User, outcome};
+use roost_proto::v1::{Code, Error as Refusal};
+
+use super::{devices, lifecycle, settings};
+use crate::shard::engine::apply_context::Step;
+use crate::shard::engine::rejection::{done, refusal, refused, refused_for, retry_later};
+use crate::storage::Error;
+use crate::storage::keys::Key;
+
+/// Maximum age of a token of the app, or its remaining life if it has no `iat`. Beyond it a login gets
+/// `UNAUTHENTICATED`.
+pub const TOKEN_LIFE_MAX_MS: u64 = 10 * 60 * 1000;
+
+/// How far the clock of the app's backend may be ahead.
+const BACKEND_AHEAD_MS: u64 = 60 * 1000;
+
+/// Tokens with which one user logs in within their life. A further one gets `TOO_MANY_REQUESTS`.
+const USED_TOKENS_MAX: usize = 32;
+
+/// Creates the account if there is none, adds the device if there is one, and sets the user's name.
+pub(crate) fn add(step: &mut Step<'_, '_>, add: &AddAppUser) -> Result<Outcome, Error> {
+    if !add.user.starts_with(APP_USER) {
+        return Ok(refused(Code::Invalid, "this is no user of the app"));
+    }
+    let user = match lifecycle::open(step, &add.user)? {
+        Ok(user) => user,
+        Err(refused) => return Ok(refused),
+    };
+    let outcome = match &add.device {
+        Some(device) => match log_in(step, &add.user, user, device)? {
+            Ok(added) => added,
+            Err(unchanged) => return Ok(unchanged),
+        },
+        None => devices::store(step, &add.user, user).map(|()| done(false))?,
+    };
+    if !add.name.is_empty() {
+        let key = Key::Profile(step.home(), &add.user);
+        let mut profile: Profile = step.txn.row(&key)?.unwrap_or_default();
+        profile.name.clone_from(&add.name);
+        step.txn.put_row(&key, &profile);
+    }
+    Ok(outcome)
+}
+
+/// Checks the end of a token's life. Both times are milliseconds since the Unix epoch.
+///
+/// # Errors
+/// `UNAUTHENTICATED` if the token has expired, or lives too long.
+pub fn check_expiry(expires_ms: u64, now_ms: u64) -> Result<(), Refusal> {
+    let why = match expires_ms.saturating_sub(now_ms) {
+        0 => "the token has expired",
+        left_ms if left_ms <= TOKEN_LIFE_MAX_MS + BACKEND_AHEAD_MS => return Ok(()),
+        _ => "the token lives for more than 10 minutes, so it needs the claim `iat`",
+    };
+    Err(refusal(Code::Unauthenticated, why))
+}
+
+/// Adds the device of a token. The inner error is the answer to a token that changes nothing.
+fn log_in(
+    step: &mut Step<'_, '_>,
+    name: &str,
+    user: User,
+    new: &TokenDevice,
+) -> Result<Result<Outcome, Outcome>, Error> {
+    if user.suspended {
+        return Ok(Err(refused(Code::Suspended, "the account is suspended")));
+    }
+    if let Err(refusal) = check_expiry(new.expires_ms, step.clients_now()) {
+        return Ok(Err(refused_for(refusal)));
+    }
+    let now_ms = step.now();
+    let mut used = settings::row(step, name)?.used_tokens;
+    used.retain(|it| now_ms.saturating_sub(it.used_ms) <= TOKEN_LIFE_MAX_MS + BACKEND_AHEAD_MS);
+    let known = user.devices.iter().find(|it| it.key_hash == new.key_hash);
+    let known = known.map(|device| devices::added(&user, device));
+    if let Some(before) = used.iter().find(|it| it.token_hash == new.token_hash) {
+        let why = "the token has added another device already; each login needs a new token";
+        let same = known.filter(|_| before.key_hash == new.key_hash);
+        return Ok(Err(same.unwrap_or_else(|| refused(Code::Forbidden, why))));
+    }
+    if used.len() >= USED_TOKENS_MAX {
+        let why = "this user has logged in too often in the last minutes";
+        return Ok(Err(refused_for(retry_later(Code::TooManyRequests, why))));
+    }
+    let add = AddDevice {
+        user: name.to_owned(),
+        name: new.name.clone(),
+        key_hash: new.key_hash.clone(),
+        ..AddDevice::default()
+    };
+    let outcome = known.map_or_else(|| devices::admit(step, user, &add, true), Ok)?;
+    if let Some(outcome::Outcome::Refused(_)) = outcome.outcome {
+        return Ok(Err(outcome));
+    }
+    used.push(UsedToken {
+        token_hash: new.token_hash.clone(),
+        key_hash: add.key_hash,
+        used_ms: now_ms,
+    });
+    let mut row = settings::row(step, name)?;
+    row.used_tokens = used;
+    settings::put(step, name, &row);
+    Ok(Ok(outcome))
+}

@@ -1,0 +1,90 @@
+//! The lookup budget: the number of users about whom a user may learn whether they have an account.
+//!
+//! Each peer is charged once, so a user can look up an address book again, or create groups from
+//! it, for free. The budget is in the state, because each new leader would otherwise refill it.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use roost_base::admission::LOOKUPS;
+use roost_base::auth::ClusterSecret;
+use roost_base::limits::Gcra;
+use roost_proto::storage::{AccountRow, LookUp, Lookups, Outcome};
+use roost_proto::v1::{Code, Error as Refusal};
+
+use super::settings;
+use crate::shard::engine::apply_context::Step;
+use crate::shard::engine::rejection::{done, refusal, refused, refused_for};
+use crate::storage::Error;
+use crate::storage::keys::Key;
+
+/// Maximum number of remembered peers per user, 8 bytes each. Beyond it the oldest are dropped.
+const REMEMBERED_MAX: usize = 8_192;
+
+/// Returns the hash under which `user` remembers `peer`.
+#[must_use]
+pub fn lookup_hash(secret: &ClusterSecret, user: &str, peer: &str) -> u64 {
+    secret.number("lookup", &[user.as_bytes(), peer.as_bytes()])
+}
+
+/// Returns the time until the budget allows one more lookup; 0 if it does now.
+#[must_use]
+pub fn lookup_wait_ms(account: &AccountRow, now_ms: u64) -> u64 {
+    let now = Duration::from_millis(now_ms);
+    let wait = budget(account).wait(now, LOOKUPS.each, LOOKUPS.burst);
+    wait.as_millis() as u64
+}
+
+/// Returns the error for a request that exceeds the budget.
+#[must_use]
+pub fn too_many_lookups(wait_ms: u64) -> Refusal {
+    let why = "you have looked up too many phone numbers";
+    Refusal {
+        retry_after_ms: wait_ms,
+        ..refusal(Code::TooManyRequests, why)
+    }
+}
+
+/// Charges the peers that the user has not paid for yet.
+pub(crate) fn look_up(step: &mut Step<'_, '_>, lookup: &LookUp) -> Result<Outcome, Error> {
+    if step.account(&lookup.user)?.is_none() {
+        return Ok(refused(Code::NotFound, "no such account"));
+    }
+    let key = Key::Lookups(step.home(), &lookup.user);
+    let mut row: Lookups = step.txn.row(&key)?.unwrap_or_default();
+    let mut new: BTreeSet<u64> = lookup.peers.iter().copied().collect();
+    for known in &row.peers {
+        new.remove(known);
+    }
+    let mut account = settings::row(step, &lookup.user)?;
+    let wait_before_ms = lookup_wait_ms(&account, step.now());
+    if !new.is_empty() {
+        let (mut budget, cost) = (budget(&account), LOOKUPS.cost(new.len()));
+        let now = Duration::from_millis(step.now());
+        if lookup.has_happened {
+            budget.charge(now, cost);
+        } else if let Err(wait) = budget.try_charge(now, cost, LOOKUPS.burst) {
+            return Ok(refused_for(too_many_lookups(wait.as_millis() as u64)));
+        }
+        account.lookups_full_ms = budget.0.as_millis() as u64;
+        settings::put(step, &lookup.user, &account);
+        row.peers.extend(new);
+        let surplus = row.peers.len().saturating_sub(REMEMBERED_MAX);
+        row.peers.drain(..surplus);
+        step.txn.put_row(&key, &row);
+    }
+    let wait_ms = lookup_wait_ms(&account, step.now());
+    if wait_ms > 0 && wait_before_ms == 0 {
+        // The sessions learn from their new attachments that they are restricted.
+        step.attach_again(&lookup.user);
+    }
+    Ok(if wait_ms > 0 && lookup.has_happened {
+        refused_for(too_many_lookups(wait_ms))
+    } else {
+        done(false)
+    })
+}
+
+fn budget(account: &AccountRow) -> Gcra<Duration> {
+    Gcra(Duration::from_millis(account.lookups_full_ms))
+}

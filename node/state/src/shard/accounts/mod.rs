@@ -1,0 +1,18 @@
+//! Accounts and everything that belongs to one: sign-up, devices, contacts, files, push targets and
+//! webhooks.
+
+pub(crate) mod app_users;
+pub(crate) mod contacts;
+pub(crate) mod devices;
+pub(crate) mod erasure;
+pub(crate) mod lifecycle;
+pub(crate) mod lookup_budget;
+pub(crate) mod media;
+pub(crate) mod pubsub;
+pub(crate) mod push_pending;
+pub(crate) mod push_targets;
+pub(crate) mod service_accounts;
+pub(crate) mod settings;
+pub(crate) mod sign_up;
+pub(crate) mod sms_budget;
+pub(crate) mod webhooks;

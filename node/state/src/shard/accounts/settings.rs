@@ -1,0 +1,367 @@
+//! Settings of an account: registration lock, code for linking a device, blocked users, suspension. They have rows of their
+//! own, because the user's row is written with nearly every message.
+
+use roost_base::types::{DeviceId, UserId};
+use roost_proto::storage::{
+    AccountRow, CreateLink, Device, FormerDevice, Outcome, SetBlocked, SetLock, Suspend, User,
+};
+use roost_proto::v1::{Code, Error as Refusal};
+
+use crate::shard::engine::apply_context::{DAY_MS, Step};
+use crate::shard::engine::rejection::{done, refusal, refused, refused_for};
+use crate::shard::queue::notices;
+use crate::storage::Error;
+use crate::storage::keys::{self, Key};
+
+/// How long a code for linking a device is valid.
+pub const LINK_VALID_MS: u64 = 5 * 60 * 1000;
+
+/// How many users an account can block. A further one gets `QUEUE_FULL`.
+const BLOCKS_MAX: u32 = 1000;
+
+/// How many former devices of an account are remembered. One that is forgotten gets `UNAUTHENTICATED` instead of
+/// `REGISTERED_ELSEWHERE`.
+const FORMER_DEVICES_MAX: usize = 32;
+
+/// The pause after the first wrong code of a registration lock. Each further wrong code doubles it.
+const LOCK_PAUSE_MS: u64 = 60 * 1000;
+const LOCK_PAUSE_MAX_MS: u64 = DAY_MS;
+
+/// Whole days without a connected device after which a registration lock no longer counts.
+const LOCK_IDLE_DAYS: u32 = 7;
+
+/// How long after its setting the first registration lock of an account begins to count. Somebody who had a device of the account for
+/// a minute can set it. Until then the owner of the phone number gets the account back with a PIN.
+pub(crate) const LOCK_COUNTS_AFTER_MS: u64 = 7 * DAY_MS;
+
+/// Whole days without a connected device after which a registration of the phone number starts afresh. Providers give a number to the
+/// next customer after some months, in some countries after 45 days.
+const ABANDONED_DAYS: u32 = 45;
+
+/// The device that wants to change its account; `None` for an administrator, whose number is 0.
+fn check_device(user: &User, by_device: u32) -> Result<Option<&Device>, Refusal> {
+    if by_device == 0 {
+        return Ok(None);
+    }
+    let mut devices = user.devices.iter();
+    match devices.find(|device| device.device == by_device) {
+        None => Err(refusal(Code::Unauthenticated, "no such device")),
+        Some(_) if user.suspended => Err(refusal(Code::Suspended, "the account is suspended")),
+        Some(device) => Ok(Some(device)),
+    }
+}
+
+/// As [`check_device`], for changes that a device with a password may not make: devices, codes and locks.
+pub(crate) fn check_manager(user: &User, by_device: u32) -> Result<(), Refusal> {
+    match check_device(user, by_device)? {
+        Some(device) if device.has_password => Err(refusal(
+            Code::Forbidden,
+            "a device that logs in with a password cannot manage the account",
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// The account that a device wants to change, or the refusal.
+pub(crate) fn managed(
+    step: &mut Step<'_, '_>,
+    name: &str,
+    by_device: u32,
+) -> Result<Result<User, Outcome>, Error> {
+    let Some(user) = step.account(name)? else {
+        return Ok(Err(refused(Code::NotFound, "no such account")));
+    };
+    let allowed = check_manager(&user, by_device);
+    Ok(allowed.map(|()| user).map_err(refused_for))
+}
+
+/// As [`managed`], for changes that a device with a password may make, too.
+pub(crate) fn member(
+    step: &mut Step<'_, '_>,
+    name: &str,
+    by_device: u32,
+) -> Result<Result<User, Outcome>, Error> {
+    let Some(user) = step.account(name)? else {
+        return Ok(Err(refused(Code::NotFound, "no such account")));
+    };
+    let allowed = check_device(&user, by_device).map(drop);
+    Ok(allowed.map(|()| user).map_err(refused_for))
+}
+
+/// Keeps the hash of a code for linking a device. It replaces an earlier code.
+pub(crate) fn create_link(step: &mut Step<'_, '_>, link: &CreateLink) -> Result<Outcome, Error> {
+    if let Err(refused) = managed(step, &link.user, link.by_device)? {
+        return Ok(refused);
+    }
+    let mut row = row(step, &link.user)?;
+    row.link_hash = link.code_hash.clone();
+    row.link_expires_ms = step.now().saturating_add(LINK_VALID_MS);
+    put(step, &link.user, &row);
+    Ok(done(false))
+}
+
+/// Whether a code for linking a device is the current one.
+pub(crate) fn link_is_valid(
+    step: &Step<'_, '_>,
+    name: &str,
+    code_hash: &[u8],
+) -> Result<bool, Error> {
+    let row = row(step, name)?;
+    let is_known = !row.link_hash.is_empty() && row.link_hash == code_hash;
+    Ok(is_known && step.now() < row.link_expires_ms)
+}
+
+/// Forgets the code for linking a device: each code adds one device.
+pub(crate) fn end_link(step: &mut Step<'_, '_>, name: &str) -> Result<(), Error> {
+    let row = AccountRow {
+        link_hash: bytes::Bytes::new(),
+        link_expires_ms: 0,
+        ..row(step, name)?
+    };
+    put(step, name, &row);
+    Ok(())
+}
+
+/// Sets or removes the registration lock. All devices are told.
+pub(crate) fn set_lock(step: &mut Step<'_, '_>, set: &SetLock) -> Result<Outcome, Error> {
+    let mut user = match managed(step, &set.user, set.by_device)? {
+        Ok(user) => user,
+        Err(refused) => return Ok(refused),
+    };
+    if set.by_device != 0 {
+        // A repeated command finds its new code in place. So the new code is a guess, too, and counts like one.
+        let known = row(step, &set.user)?.lock_hash;
+        let entered = if known == set.current_hash || known == set.lock_hash {
+            known
+        } else {
+            [&set.current_hash[..], &set.lock_hash[..]].concat().into()
+        };
+        if let Err(refusal) = open_lock(step, &set.user, &user, &entered, LockUse::Change)? {
+            return Ok(refused_for(refusal));
+        }
+    }
+    let before = row(step, &set.user)?;
+    if before.lock_hash == set.lock_hash {
+        return Ok(done(false));
+    }
+    let (is_set, counted) = (!set.lock_hash.is_empty(), lock_counts(step, &before));
+    let row = AccountRow {
+        lock_hash: set.lock_hash.clone(),
+        lock_since_ms: match (is_set, counted) {
+            (false, _) => 0,
+            (true, true) => before.lock_since_ms,
+            (true, false) => step.now(),
+        },
+        ..unlocked(before)
+    };
+    put(step, &set.user, &row);
+    notices::tell_lock(step, &set.user, &mut user, set.by_device, is_set)?;
+    step.txn.put_user(&set.user, user);
+    Ok(done(false))
+}
+
+/// What a registration lock is opened for. Each purpose has its own pauses.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LockUse {
+    Registration,
+    Change,
+}
+
+/// Checks the code of the registration lock, if the account has one. A wrong code is counted, and the next try is refused
+/// until a pause is over, even with the right code.
+pub(crate) fn open_lock(
+    step: &mut Step<'_, '_>,
+    name: &str,
+    user: &User,
+    code_hash: &[u8],
+    purpose: LockUse,
+) -> Result<Result<(), Refusal>, Error> {
+    let mut row = row(step, name)?;
+    if row.lock_hash.is_empty() {
+        return Ok(Ok(()));
+    }
+    let (is_right, counts) = (row.lock_hash == code_hash, lock_counts(step, &row));
+    if !counts && (is_right || purpose == LockUse::Change) {
+        return Ok(Ok(()));
+    }
+    if !counts || idle_days(step, user, &row) > LOCK_IDLE_DAYS {
+        // The code may be unknown to the owner of the phone number: another person has set it, or the number has a new owner.
+        row.lock_hash = bytes::Bytes::new();
+        row.lock_since_ms = 0;
+        put(step, name, &unlocked(row));
+        return Ok(Ok(()));
+    }
+    let tries = match purpose {
+        LockUse::Registration => &mut row.registration_tries,
+        LockUse::Change => &mut row.change_tries,
+    };
+    let known = tries.get_or_insert_default();
+    let pause_ms = known.opens_ms.saturating_sub(step.now());
+    if pause_ms > 0 {
+        let why = "wrong codes of the registration lock were entered: wait before the next try";
+        return Ok(Err(locked(why, pause_ms)));
+    }
+    if code_hash.is_empty() {
+        let why = "the account has a registration lock: its code is needed, too";
+        return Ok(Err(locked(why, 0)));
+    }
+    if is_right {
+        *tries = None;
+        put(step, name, &row);
+        return Ok(Ok(()));
+    }
+    let mut pause_ms = 0;
+    if known.wrong_hash != code_hash {
+        pause_ms = (LOCK_PAUSE_MS << known.failures.min(16)).min(LOCK_PAUSE_MAX_MS);
+        known.failures += 1;
+        known.opens_ms = step.now().saturating_add(pause_ms);
+        known.wrong_hash = bytes::Bytes::copy_from_slice(code_hash);
+        put(step, name, &row);
+    }
+    let why = "the code of the registration lock is wrong";
+    Ok(Err(locked(why, pause_ms)))
+}
+
+/// Notes that the account has no device any more. The registration lock counts for a while longer.
+pub(crate) fn note_left(step: &mut Step<'_, '_>, name: &str) -> Result<(), Error> {
+    let row = AccountRow {
+        left_day: step.today(),
+        ..row(step, name)?
+    };
+    put(step, name, &row);
+    Ok(())
+}
+
+/// Whether no device of an existing account was connected for so long that its phone number may have a new owner.
+pub(crate) fn is_abandoned(step: &mut Step<'_, '_>, name: &str) -> Result<bool, Error> {
+    let Some(user) = step.account(name)? else {
+        return Ok(false);
+    };
+    let row = row(step, name)?;
+    Ok(idle_days(step, &user, &row) > ABANDONED_DAYS)
+}
+
+/// Blocks or unblocks another user.
+pub(crate) fn set_blocked(step: &mut Step<'_, '_>, set: &SetBlocked) -> Result<Outcome, Error> {
+    let mut user = match member(step, &set.user, set.by_device)? {
+        Ok(user) => user,
+        Err(refused) => return Ok(refused),
+    };
+    if !UserId::is_valid(&set.peer) || set.peer == set.user {
+        return Ok(refused(Code::Invalid, "this user cannot be blocked"));
+    }
+    let is_blocked = has_blocked(step, &set.user, &user, &set.peer)?;
+    if is_blocked == set.blocked {
+        return Ok(done(false));
+    }
+    let key = Key::Block(step.home(), &set.user, &set.peer);
+    if set.blocked {
+        if user.blocked >= BLOCKS_MAX {
+            return Ok(refused(Code::QueueFull, "too many users are blocked"));
+        }
+        user.blocked += 1;
+        step.txn.put_empty(&key);
+    } else {
+        user.blocked -= 1;
+        step.txn.delete_row(&key);
+    }
+    notices::tell_block(step, &set.user, &mut user, &set.peer, set.blocked)?;
+    step.txn.put_user(&set.user, user);
+    Ok(done(false))
+}
+
+/// Whether a user has blocked another one. Most users have blocked nobody, so this rarely reads a row.
+pub(crate) fn has_blocked(
+    step: &Step<'_, '_>,
+    name: &str,
+    user: &User,
+    peer: &str,
+) -> Result<bool, Error> {
+    let key = Key::Block(step.home(), name, peer);
+    Ok(user.blocked > 0 && step.txn.get(&key.bytes())?.is_some())
+}
+
+/// Suspends an account, or ends the suspension. Messages for the account are still accepted.
+pub(crate) fn suspend(step: &mut Step<'_, '_>, suspend: &Suspend) -> Result<Outcome, Error> {
+    let Some(mut user) = step.account(&suspend.user)? else {
+        return Ok(refused(Code::NotFound, "no such account"));
+    };
+    if user.suspended != suspend.suspended {
+        user.suspended = suspend.suspended;
+        if user.suspended {
+            for device in &user.devices {
+                step.end_sessions(&suspend.user, device.device, Code::Suspended);
+            }
+        }
+        step.txn.put_user(&suspend.user, user);
+    }
+    Ok(done(false))
+}
+
+/// Remembers why these devices were removed, and forgets the oldest former devices.
+pub(crate) fn keep_former(
+    step: &mut Step<'_, '_>,
+    name: &str,
+    devices: &[Device],
+    reason: Code,
+) -> Result<(), Error> {
+    let home = step.home();
+    for device in devices {
+        let former = FormerDevice {
+            key_hash: device.key_hash.clone(),
+            reason: reason.into(),
+        };
+        let key = Key::FormerDevice(home, name, DeviceId(device.device));
+        step.txn.put_row(&key, &former);
+    }
+    let rows = step.txn.scan(keys::former_devices_of(home, name));
+    let rows: Vec<_> = rows.collect::<Result<_, _>>()?;
+    let surplus = rows.len().saturating_sub(FORMER_DEVICES_MAX);
+    for (key, _) in rows.into_iter().take(surplus) {
+        step.txn.delete(key);
+    }
+    Ok(())
+}
+
+/// Days since a device of the account was connected.
+fn idle_days(step: &Step<'_, '_>, user: &User, row: &AccountRow) -> u32 {
+    let seen = user.devices.iter().map(|device| device.seen_day).max();
+    let last_day = seen.unwrap_or(0).max(row.left_day);
+    step.today().saturating_sub(last_day)
+}
+
+/// Whether the account has a registration lock that has begun to count.
+fn lock_counts(step: &Step<'_, '_>, row: &AccountRow) -> bool {
+    let from_ms = row.lock_since_ms.saturating_add(LOCK_COUNTS_AFTER_MS);
+    !row.lock_hash.is_empty() && step.now() >= from_ms
+}
+
+/// Without the traces of wrong codes. `left_day` stays: without it and without devices, the account would seem abandoned.
+fn unlocked(row: AccountRow) -> AccountRow {
+    AccountRow {
+        registration_tries: None,
+        change_tries: None,
+        ..row
+    }
+}
+
+fn locked(why: &str, retry_after_ms: u64) -> Refusal {
+    Refusal {
+        retry_after_ms,
+        ..refusal(Code::Locked, why)
+    }
+}
+
+pub(crate) fn row(step: &Step<'_, '_>, name: &str) -> Result<AccountRow, Error> {
+    let row: Option<AccountRow> = step.txn.row(&Key::AccountRow(step.home(), name))?;
+    Ok(row.unwrap_or_default())
+}
+
+pub(crate) fn put(step: &mut Step<'_, '_>, name: &str, row: &AccountRow) {
+    let key = Key::AccountRow(step.home(), name);
+    if *row == AccountRow::default() {
+        step.txn.delete_row(&key)
+    } else {
+        step.txn.put_row(&key, row)
+    }
+}

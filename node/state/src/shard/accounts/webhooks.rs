@@ -1,0 +1,134 @@
+//! The state of a service's webhook: its job, and the ids of its recent messages.
+//!
+//! While entries wait for a webhook, its service has exactly one job in the timetable.
+//!
+//! An edit, reaction or deletion names its message by place, but a program knows messages by
+//! [`message_id`], which survives a restore. An index translates the place when the entry is added.
+
+use bytes::Bytes;
+use roost_base::types::UserHash;
+use roost_proto::storage::{Job, JobId, MessageId, User, job};
+use roost_proto::v1::Envelope;
+use sha2::{Digest as _, Sha256};
+
+use crate::shard::engine::apply_context::Step;
+use crate::shard::engine::timers;
+use crate::shard::engine::timers::needs_call;
+use crate::shard::queue::message_index;
+use crate::storage::Error;
+use crate::storage::keys::Key;
+
+/// Entries per page of the index. A reference finds its message in the current or previous page.
+const INDEX_PAGE_ENTRIES_MAX: u64 = 1 << 17;
+
+/// Returns the 16 bytes under which a webhook gets a message.
+///
+/// They are a hash of the fields by which the protocol recognizes a message, so they stay the same
+/// when the sender resends the message after a restore. A sender may reuse an id with a later time.
+#[must_use]
+pub fn message_id(envelope: &Envelope) -> Bytes {
+    let Envelope {
+        group,
+        from,
+        device,
+        id,
+        sent_at_ms,
+        ..
+    } = envelope;
+    let hash = Sha256::digest(format!("{group}\n{from}\n{device}\n{sent_at_ms}\n{id}"));
+    Bytes::copy_from_slice(&hash[..16])
+}
+
+/// Plans a call for a new entry, and sets its `about_id`. The caller stores `user`.
+pub(crate) fn note(
+    step: &mut Step<'_, '_>,
+    name: &str,
+    user: &mut User,
+    seq: u64,
+    envelope: &mut Envelope,
+) -> Result<(), Error> {
+    let Some(calls) = &mut user.webhook else {
+        return Ok(());
+    };
+    // A device does not get the copies of its own messages.
+    if envelope.to.is_empty() || envelope.device != calls.device {
+        calls.seq = seq;
+        if calls.job.is_none() {
+            plan(step, name, user);
+        }
+    }
+    index(step, name, seq, envelope)
+}
+
+fn index(
+    step: &mut Step<'_, '_>,
+    name: &str,
+    seq: u64,
+    envelope: &mut Envelope,
+) -> Result<(), Error> {
+    let (home, page) = (step.home(), seq / INDEX_PAGE_ENTRIES_MAX);
+    let previous = page.saturating_sub(1);
+    if seq.is_multiple_of(INDEX_PAGE_ENTRIES_MAX) {
+        let start = |page| Key::MessageId(home, name, page, UserHash([0; 16]), 0).encode();
+        step.txn.delete_range(start(0)..start(previous));
+    }
+    if envelope.from.is_empty() || !envelope.to.is_empty() {
+        return Ok(());
+    }
+    let conversation = message_index::conversation(step.secret, envelope);
+    let key = |page, place| Key::MessageId(home, name, page, conversation, place);
+    // Outside groups, the service's own messages have their places in another queue.
+    let about = envelope.about.as_deref();
+    if let Some(about) = about.filter(|it| !envelope.group.is_empty() || it.author != name) {
+        let place = about.place.unwrap_or_default().seq;
+        let found: Option<MessageId> = step.txn.row(&key(page, place))?;
+        let found = found.or(step.txn.row(&key(previous, place))?);
+        envelope.about_id = found.unwrap_or_default().id;
+    }
+    let (place, id) = (
+        envelope.place.map_or(seq, |it| it.seq),
+        message_id(envelope),
+    );
+    step.txn.put_row(&key(page, place), &MessageId { id });
+    Ok(())
+}
+
+/// Plans a call for now, if entries wait. It takes the place of a later one. The caller stores `user`.
+pub(crate) fn plan(step: &mut Step<'_, '_>, name: &str, user: &mut User) {
+    cancel(step, user);
+    if needs_call(user)
+        && let Some(calls) = &mut user.webhook
+    {
+        let call = job::Job::CallWebhook(name.to_owned());
+        calls.job = Some(timers::add(step, step.now(), call));
+    }
+}
+
+/// Deletes the planned call. The caller stores `user`.
+pub(crate) fn cancel(step: &mut Step<'_, '_>, user: &mut User) {
+    if let Some(job) = user.webhook.as_mut().and_then(|calls| calls.job.take()) {
+        timers::remove(step, job);
+    }
+}
+
+/// Continues after the job `id`, which is deleted already: with the same job `again` after a failure, or else with the next entries.
+pub(crate) fn go_on(
+    step: &mut Step<'_, '_>,
+    name: &str,
+    id: JobId,
+    again: Option<(JobId, Job)>,
+) -> Result<(), Error> {
+    let Some(mut user) = step.account(name)? else {
+        return Ok(());
+    };
+    let Some(calls) = user.webhook.as_mut().filter(|calls| calls.job == Some(id)) else {
+        return Ok(());
+    };
+    calls.job = again.as_ref().map(|(id, _)| *id);
+    match again {
+        Some((id, job)) => timers::put(step, id, &job),
+        None => plan(step, name, &mut user),
+    }
+    step.txn.put_user(name, user);
+    Ok(())
+}

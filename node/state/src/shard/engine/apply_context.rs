@@ -1,0 +1,239 @@
+//! What the commands of one batch share while it is applied: rows, time, limits and effects.
+
+use std::collections::BTreeSet;
+
+use roost_base::auth::ClusterSecret;
+use roost_base::types::{DeviceId, ShardId, UserHash, UserId};
+use roost_base::versions;
+use roost_proto::storage::{Applied, Batch, FanOut, Limits, User};
+use roost_proto::v1::{Code, Receipt};
+
+use super::effects::Effects;
+use super::txn::Txn;
+use crate::storage::Error;
+use crate::storage::keys::{Home, Key};
+
+/// One day in milliseconds. Remembered ids are deleted by whole days.
+pub(crate) const DAY_MS: u64 = 86_400_000;
+
+/// How far a sender's clock may be ahead of the time that clients are told.
+pub(crate) const CLOCK_AHEAD_MAX_MS: u64 = 5 * 60 * 1000;
+
+pub(crate) struct Step<'t, 's> {
+    pub(crate) txn: &'t mut Txn<'s>,
+    pub(crate) limits: Limits,
+    /// Time, feature level and sums of the shard, written back at the end.
+    pub(crate) sums: Applied,
+    /// All effects but those in the sets below.
+    pub(crate) effects: Effects,
+    /// The entries that the current command has caused for members of groups.
+    pub(crate) fan_out: Option<FanOut>,
+    pub(crate) shard: ShardId,
+    pub(crate) shards: u32,
+    pub(crate) secret: &'t ClusterSecret,
+    woken: BTreeSet<String>,
+    trims: BTreeSet<String>,
+    outbox: BTreeSet<ShardId>,
+}
+
+impl<'t, 's> Step<'t, 's> {
+    pub(crate) fn begin(
+        shard: ShardId,
+        shards: u32,
+        secret: &'t ClusterSecret,
+        txn: &'t mut Txn<'s>,
+        batch: &Batch,
+    ) -> Result<Self, Error> {
+        let mut sums: Applied = txn.hot(&Key::Applied(txn.home()))?.unwrap_or_default();
+        let limits = batch.limits.unwrap_or_default();
+        // A leader proposes a batch at least every ten minutes, so a day without one is an outage,
+        // the age of a restored backup, or a clock that has jumped.
+        if batch.time_ms.saturating_sub(sums.time_ms) > DAY_MS {
+            sums.resumed_ms = batch.time_ms;
+        }
+        sums.time_ms = sums.time_ms.max(batch.time_ms);
+        sums.ahead_ms = batch.ahead_ms;
+        sums.level = level_after(&sums, batch)?;
+        let clients_now_ms = clients_time_ms(&sums, limits.dedup_window_ms);
+        sums.first_id_day = sums
+            .first_id_day
+            .max(first_day(clients_now_ms, limits.dedup_window_ms));
+        Ok(Self {
+            txn,
+            limits,
+            sums,
+            effects: Effects::default(),
+            fan_out: None,
+            shard,
+            shards,
+            secret,
+            woken: BTreeSet::new(),
+            trims: BTreeSet::new(),
+            outbox: BTreeSet::new(),
+        })
+    }
+
+    pub(crate) fn finish(self) -> Effects {
+        let home = self.txn.home();
+        self.txn.put_hot(&Key::Applied(home), self.sums);
+        Effects {
+            woken: parsed(self.woken),
+            outbox: self.outbox.into_iter().collect(),
+            trims: parsed(self.trims),
+            ..self.effects
+        }
+    }
+
+    pub(crate) fn home(&self) -> Home {
+        self.txn.home()
+    }
+
+    /// Shard time in milliseconds.
+    pub(crate) fn now(&self) -> u64 {
+        self.sums.time_ms
+    }
+
+    /// The time that clients are told, in milliseconds. Clients date their messages by it, so the age of an id is
+    /// measured against it.
+    pub(crate) fn clients_now(&self) -> u64 {
+        clients_time_ms(&self.sums, self.limits.dedup_window_ms)
+    }
+
+    /// Today, in days since the Unix epoch.
+    pub(crate) fn today(&self) -> u32 {
+        day(self.now())
+    }
+
+    pub(crate) fn shard_of(&self, user: &str) -> ShardId {
+        ShardId::of_str(user, self.shards)
+    }
+
+    /// Whether this is a well-formed user id whose rows are in this shard.
+    pub(crate) fn owns(&self, user: &str) -> bool {
+        UserId::is_valid(user) && self.shard_of(user) == self.shard
+    }
+
+    /// An existing account.
+    pub(crate) fn account(&mut self, name: &str) -> Result<Option<User>, Error> {
+        let user = self.txn.user(name)?;
+        Ok(user.filter(|user| !user.removed && !user.is_group))
+    }
+
+    /// Stands for a user in rows of other users.
+    pub(crate) fn hash(&self, user: &str) -> UserHash {
+        self.secret.user_hash(user)
+    }
+
+    /// An existing user, and the index of one of its devices.
+    pub(crate) fn device(
+        &mut self,
+        name: &str,
+        device: u32,
+    ) -> Result<Option<(User, usize)>, Error> {
+        let user = self.account(name)?;
+        Ok(user.and_then(|user| {
+            let at = user.devices.iter().position(|d| d.device == device)?;
+            Some((user, at))
+        }))
+    }
+
+    /// Reports `entries` queue entries of `bytes` each, so that the command's sender pays for them.
+    pub(crate) fn count_fan_out(&mut self, entries: usize, bytes: usize) {
+        let fan_out = self.fan_out.get_or_insert_default();
+        fan_out.entries += entries as u64;
+        fan_out.bytes += entries as u64 * bytes as u64;
+    }
+
+    pub(crate) fn wake(&mut self, user: &str) {
+        insert(&mut self.woken, user);
+    }
+
+    pub(crate) fn will_trim(&mut self, user: &str) {
+        insert(&mut self.trims, user);
+    }
+
+    pub(crate) fn will_pump(&mut self, destination: ShardId) {
+        self.outbox.insert(destination);
+    }
+
+    pub(crate) fn show_receipt(&mut self, user: &str, receipt: Receipt) {
+        if let Ok(user) = UserId::parse(user) {
+            self.effects.receipts.push((user, receipt));
+        }
+    }
+
+    /// Ends the sessions of a device for this reason.
+    pub(crate) fn end_sessions(&mut self, user: &str, device: u32, reason: Code) {
+        if let Ok(user) = UserId::parse(user) {
+            self.effects.ended.push((user, DeviceId(device), reason));
+        }
+    }
+
+    /// Lets all sessions of a user attach again.
+    pub(crate) fn attach_again(&mut self, user: &str) {
+        if let Ok(user) = UserId::parse(user) {
+            self.effects.attach_again.push(user);
+        }
+    }
+}
+
+/// The feature level by which a batch writes rows. It never goes back, also if the batch is from a leader that does not know yet that
+/// the cluster's level has risen.
+///
+/// # Errors
+/// This program does not understand the level: a snapshot has brought newer rows, whose fields it would drop.
+pub(crate) fn level_after(sums: &Applied, batch: &Batch) -> Result<u32, Error> {
+    let (level, known) = (
+        sums.level.max(batch.feature_level),
+        versions::feature_level(),
+    );
+    if level <= known {
+        return Ok(level);
+    }
+    Err(Error::UnknownFormat {
+        what: "the state of a shard",
+        version: level,
+        known,
+    })
+}
+
+/// How far the time that clients are told is behind shard time, when shard time is `ahead_ms` ahead of the nodes'
+/// clocks. This is `ahead_ms`, but at most half of the dedup window. A message that is dated more than a window before
+/// shard time is refused for good, so without this bound nothing could be sent after the clocks jumped by years.
+#[must_use]
+pub fn clients_behind_ms(ahead_ms: u64, dedup_window_ms: u64) -> u64 {
+    ahead_ms.min(dedup_window_ms / 2)
+}
+
+/// Subtracts a deleted row from a sum. Crash instead of diverging from other replicas: a sum below zero is a bug in the
+/// state machine.
+pub(crate) fn less(sum: u64, by: u64) -> u64 {
+    sum.checked_sub(by).expect("a deleted row was counted")
+}
+
+fn clients_time_ms(sums: &Applied, dedup_window_ms: u64) -> u64 {
+    let behind_ms = clients_behind_ms(sums.ahead_ms, dedup_window_ms);
+    sums.time_ms.saturating_sub(behind_ms)
+}
+
+/// The day of a time, in days since the Unix epoch.
+pub(crate) fn day(time_ms: u64) -> u32 {
+    u32::try_from(time_ms / DAY_MS).unwrap_or(u32::MAX)
+}
+
+/// The first day whose ids must still be remembered. A sender's clock may be up to [`CLOCK_AHEAD_MAX_MS`] ahead, so a
+/// message may be dated that long after its acceptance. It may then be retried for that much longer than the window.
+fn first_day(clients_now_ms: u64, window_ms: u64) -> u32 {
+    let slack = window_ms.saturating_add(CLOCK_AHEAD_MAX_MS);
+    day(clients_now_ms.saturating_sub(slack))
+}
+
+fn insert(users: &mut BTreeSet<String>, user: &str) {
+    if !users.contains(user) {
+        users.insert(user.to_owned());
+    }
+}
+
+fn parsed(users: BTreeSet<String>) -> Vec<UserId> {
+    users.iter().filter_map(|u| UserId::parse(u).ok()).collect()
+}

@@ -1,0 +1,29 @@
+//! Rows whose keys differ only by a number, such as entries, receipts and outbox rows.
+
+use std::ops::Range;
+
+use prost::Message;
+
+use crate::storage::keys::Key;
+use crate::storage::{self, Column, Error, Read, value};
+
+/// The decoded rows of these numbers that exist, each with its number, in order.
+pub(crate) fn rows<'a, R: Message + Default>(
+    read: &'a dyn Read,
+    numbers: Range<u64>,
+    key: impl Fn(u64) -> Key<'a> + Send + 'a,
+) -> impl Iterator<Item = Result<(u64, R), Error>> {
+    storage::numbered(read, numbers, move |number| key(number).encode()).map(|row| {
+        let (bytes, value) = row?;
+        let key = Key::decode(Column::State, &bytes)?;
+        let number = match key {
+            Key::Entry(_, _, number)
+            | Key::Receipt(_, _, number)
+            | Key::Outbox(_, _, number)
+            | Key::Member(_, _, number)
+            | Key::GroupTicks(_, _, number) => number,
+            _ => 0,
+        };
+        Ok((number, value::decode(key.what(), &bytes, value)?))
+    })
+}

@@ -1,0 +1,194 @@
+//! Decoded rows, kept from one batch to the next: users, senders and their shares, outbox heads, and the applied row.
+//! Most batches touch the same rows, so these are decoded only once.
+//!
+//! The rows belong to one state. A caller that switches to another state, or does not store what a batch has written,
+//! must start again with empty [`KnownRows`].
+
+use std::marker::PhantomData;
+
+use bytes::Bytes;
+use foldhash::fast::RandomState;
+use indexmap::IndexMap;
+use prost::Message;
+use roost_proto::storage::{Applied, OutboxHead, QueueShare, Sender, SenderUse, User};
+
+use crate::storage::keys::Key;
+use crate::storage::value;
+
+/// All decoded rows, in one table for each kind.
+#[derive(Debug, Default)]
+pub struct KnownRows {
+    applied: RowTable<Applied>,
+    users: RowTable<User>,
+    senders: RowTable<Sender>,
+    uses: RowTable<SenderUse>,
+    shares: RowTable<QueueShare>,
+    heads: RowTable<OutboxHead>,
+}
+
+/// A row that is kept decoded while batches are applied, and between them.
+pub trait HotRow: Message + Default + Clone + Sized {
+    #[doc(hidden)]
+    fn table(known: &mut KnownRows) -> &mut RowTable<Self>;
+}
+
+/// The most bytes that a table keeps between two transactions, measured as the rows are stored. A larger table is
+/// emptied completely, because it is unknown which rows are needed next.
+pub(crate) const TABLE_BYTES_MAX: usize = 256 * 1024;
+
+/// The known rows of one kind.
+#[derive(Debug, Default)]
+pub struct RowTable<R> {
+    /// Keys are long and are looked up several times per command, so the hasher must be fast.
+    rows: IndexMap<Bytes, KnownRow<R>, RandomState>,
+    /// The indexes of changed rows that are not encoded yet.
+    changed: Vec<usize>,
+    bytes: usize,
+}
+
+#[derive(Debug)]
+struct KnownRow<R> {
+    /// `None` means that the row does not exist.
+    row: Option<R>,
+    changed: bool,
+    /// The size of key and value as they are stored.
+    bytes: usize,
+}
+
+/// The index of a row in its table, valid until the transaction ends.
+#[derive(Debug)]
+pub struct RowIndex<R> {
+    at: usize,
+    exists: bool,
+    of: PhantomData<R>,
+}
+
+macro_rules! tables {
+    ($($row:ident => $table:ident),*) => {
+        $(
+            impl HotRow for $row {
+                fn table(known: &mut KnownRows) -> &mut RowTable<Self> {
+                    &mut known.$table
+                }
+            }
+        )*
+
+        impl KnownRows {
+            /// The size of all kept rows as they are stored. Between two batches it is at most `TABLE_BYTES_MAX` for
+            /// each of the six kinds.
+            #[must_use]
+            pub fn bytes(&self) -> usize {
+                0 $(+ self.$table.bytes)*
+            }
+
+            /// Whether a row is known to exist or not to exist. Always false for kinds that are not kept.
+            pub(crate) fn has(&self, key: &Key<'_>, bytes: &[u8]) -> bool {
+                match key {
+                    $(Key::$row(..) => self.$table.has(bytes),)*
+                    _ => false,
+                }
+            }
+
+            /// Passes each row that has changed since the last call to `put`, encoded. A deleted row has no value.
+            pub(crate) fn write(&mut self, put: &mut impl FnMut(&Bytes, Option<Bytes>)) {
+                $(self.$table.write(put);)*
+            }
+
+            pub(crate) fn shrink(&mut self) {
+                $(self.$table.shrink();)*
+            }
+        }
+    };
+}
+
+tables!(
+    Applied => applied,
+    User => users,
+    Sender => senders,
+    SenderUse => uses,
+    QueueShare => shares,
+    OutboxHead => heads
+);
+
+impl<R: HotRow> RowTable<R> {
+    /// Whether a row is known to exist or not to exist.
+    pub(crate) fn has(&self, key: &[u8]) -> bool {
+        self.rows.contains_key(key)
+    }
+
+    /// A known row, if it exists.
+    pub(crate) fn get(&self, key: &[u8]) -> Option<&R> {
+        self.rows.get(key)?.row.as_ref()
+    }
+
+    /// Adds the result of a read from the store.
+    pub(crate) fn learn(&mut self, key: Bytes, row: Option<R>) {
+        let bytes = key.len() + row.as_ref().map_or(0, Message::encoded_len);
+        self.bytes += bytes;
+        let known = KnownRow {
+            row,
+            changed: false,
+            bytes,
+        };
+        self.rows.insert(key, known);
+    }
+
+    /// Takes a known row out, to change it without a copy. Until it is put back the row counts as not existing, so it
+    /// must not be looked up or [written](Self::write) in between.
+    pub(crate) fn take(&mut self, key: &[u8]) -> (RowIndex<R>, Option<R>) {
+        let known = self.rows.get_full_mut(key);
+        let (at, _, known) = known.expect("a row is read before it is taken");
+        let row = known.row.take();
+        let place = RowIndex {
+            at,
+            exists: row.is_some(),
+            of: PhantomData,
+        };
+        (place, row)
+    }
+
+    /// Puts back a row that was taken, changed or not. A row that did not exist and has not changed still does not
+    /// exist.
+    pub(crate) fn put_back(&mut self, place: RowIndex<R>, row: R, has_changed: bool) {
+        let known = &mut self.rows[place.at];
+        known.row = (place.exists || has_changed).then_some(row);
+        if has_changed && !known.changed {
+            known.changed = true;
+            self.changed.push(place.at);
+        }
+    }
+
+    pub(crate) fn set(&mut self, key: &[u8], row: Option<R>) {
+        let place = match self.rows.get_index_of(key) {
+            Some(place) => place,
+            None => {
+                self.learn(Bytes::copy_from_slice(key), None);
+                self.rows.len() - 1
+            }
+        };
+        let known = &mut self.rows[place];
+        known.row = row;
+        if !known.changed {
+            known.changed = true;
+            self.changed.push(place);
+        }
+    }
+
+    fn write(&mut self, put: &mut impl FnMut(&Bytes, Option<Bytes>)) {
+        for place in self.changed.drain(..) {
+            let (key, known) = self.rows.get_index_mut(place).expect("rows stay in place");
+            known.changed = false;
+            let value = known.row.as_ref().map(|row| value::encode(key, row));
+            self.bytes -= known.bytes;
+            known.bytes = key.len() + value.as_ref().map_or(0, Bytes::len);
+            self.bytes += known.bytes;
+            put(key, value);
+        }
+    }
+
+    fn shrink(&mut self) {
+        if self.bytes > TABLE_BYTES_MAX {
+            *self = Self::default();
+        }
+    }
+}

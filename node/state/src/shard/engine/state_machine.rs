@@ -1,0 +1,163 @@
+//! Applies batches: dispatches each command to its module.
+
+use roost_base::admission;
+use roost_base::auth::ClusterSecret;
+use roost_base::types::ShardId;
+use roost_proto::storage::command::Command as Kind;
+use roost_proto::storage::{Batch, Command, Outcome};
+use roost_proto::v1::Code;
+
+use super::apply_context::Step;
+use super::effects::Effects;
+use super::rejection::{done, refused};
+use super::txn::Txn;
+use super::{outbox, outbox_inbound, prefetch, timer_jobs};
+use crate::shard::accounts::{
+    app_users, contacts, devices, lifecycle, lookup_budget, media, pubsub, push_targets,
+    service_accounts, settings, sign_up, sms_budget,
+};
+use crate::shard::groups::management;
+use crate::shard::queue::{accept, acks, dedup_sweep, expiry, receipts, sent_copies};
+use crate::shard::recovery::renumber;
+use crate::shard::recovery::seq_gaps::Leap;
+use crate::storage::Error;
+
+/// A replicated state machine: a user shard's, or the meta shard's.
+pub trait Machine: Send + Sync + 'static {
+    /// Applies one batch. Reads and writes go through `txn` only, so that the caller can commit them together with
+    /// the log position.
+    ///
+    /// # Errors
+    /// Only errors of the store. A refused command is an outcome, not an error.
+    fn apply(&self, txn: &mut Txn<'_>, batch: &Batch) -> Result<BatchOutcome, Error>;
+
+    /// Advances the numbers that others remember, before the state is served after a recovery or a
+    /// restore. Starts after the user `after`, stops after a bounded number of rows, and returns
+    /// where the next call continues; `None` at the end.
+    ///
+    /// # Errors
+    /// Errors of the store, and damage to a row.
+    fn renumber(
+        &self,
+        txn: &mut Txn<'_>,
+        leap: Leap,
+        after: Option<&str>,
+    ) -> Result<Option<String>, Error>;
+
+    /// Whether every node applies entries at once and acts on the effects. Otherwise only the leader does.
+    fn is_watched_everywhere(&self) -> bool {
+        false
+    }
+}
+
+/// The result of applying one batch.
+#[derive(Debug, Default)]
+pub struct BatchOutcome {
+    /// One outcome per command, in the order of the commands.
+    pub outcomes: Vec<Outcome>,
+    /// Hints for the leader.
+    pub effects: Effects,
+}
+
+/// The state machine of one user shard.
+#[derive(Clone, Debug)]
+pub struct UserShard {
+    /// Which shard this is.
+    pub shard: ShardId,
+    /// How many user shards the cluster has; a power of two.
+    pub shards: u32,
+    /// Computes the hashes that stand for users. All replicas must have the same secret.
+    pub secret: ClusterSecret,
+}
+
+impl Machine for UserShard {
+    fn apply(&self, txn: &mut Txn<'_>, batch: &Batch) -> Result<BatchOutcome, Error> {
+        let mut step = Step::begin(self.shard, self.shards, &self.secret, txn, batch)?;
+        prefetch::fetch(&mut step, batch)?;
+        let mut outcomes = Vec::with_capacity(batch.commands.len());
+        for command in &batch.commands {
+            let mut outcome = dispatch(&mut step, command)?;
+            outcome.fan_out = step.fan_out.take();
+            outcomes.push(outcome);
+        }
+        let effects = step.finish();
+        Ok(BatchOutcome { outcomes, effects })
+    }
+
+    fn renumber(
+        &self,
+        txn: &mut Txn<'_>,
+        leap: Leap,
+        after: Option<&str>,
+    ) -> Result<Option<String>, Error> {
+        renumber::step(txn, self.shards, leap, after)
+    }
+}
+
+fn dispatch(step: &mut Step<'_, '_>, command: &Command) -> Result<Outcome, Error> {
+    let Some(command) = &command.command else {
+        return Ok(refused(Code::Internal, "an empty command"));
+    };
+    let subject = admission::command(command).subject;
+    if subject.is_some_and(|user| !step.owns(user)) {
+        return Ok(refused(
+            Code::Invalid,
+            "the user id is malformed or belongs to another shard",
+        ));
+    }
+    match command {
+        Kind::Send(send) => accept::send(step, send),
+        Kind::Ack(ack) => acks::ack(step, ack),
+        Kind::Read(read) => sent_copies::read(step, read),
+        Kind::ReceiptAck(ack) => receipts::ack(step, ack),
+        Kind::AddDevice(add) => devices::add(step, add),
+        Kind::RemoveDevice(remove) => devices::remove(step, remove),
+        Kind::RemoveAccount(remove) => lifecycle::remove_account(step, remove),
+        Kind::Expire(expire) => expiry::expire(step, expire),
+        Kind::Trim(trim) => lifecycle::trim(step, trim),
+        Kind::Inbound(inbound) => outbox_inbound::take(step, inbound),
+        Kind::OutboxTrim(trim) => outbox::trim(step, trim),
+        Kind::SweepIds(_) => dedup_sweep::sweep(step),
+        Kind::RequestPin(request) => sign_up::request_pin(step, request),
+        Kind::TakeText(take) => Ok(sms_budget::take_text(step, take)),
+        Kind::LookUp(up) => lookup_budget::look_up(step, up),
+        Kind::Register(register) => sign_up::register(step, register),
+        Kind::CreateLink(link) => settings::create_link(step, link),
+        Kind::RenameDevice(rename) => devices::rename(step, rename),
+        Kind::SeeDevice(see) => devices::see(step, see),
+        Kind::SetBlocked(set) => settings::set_blocked(step, set),
+        Kind::SetLock(set) => settings::set_lock(step, set),
+        Kind::Suspend(suspend) => settings::suspend(step, suspend),
+        Kind::RunJob(run) => timer_jobs::run(step, run),
+        Kind::FinishJob(finish) => timer_jobs::finish(step, finish),
+        Kind::SetContact(set) => contacts::set(step, set),
+        Kind::Subscribe(subscribe) => contacts::subscribe(step, subscribe),
+        Kind::SetProfile(set) => contacts::set_profile(step, set),
+        Kind::Publish(publish) => pubsub::publish(step, publish),
+        Kind::Retract(retract) => pubsub::retract(step, retract),
+        Kind::ChangeGroup(change) => management::change(step, change),
+        Kind::SetPush(set) => push_targets::set(step, set),
+        Kind::WakeDevices(wake) => push_targets::plan(step, wake),
+        Kind::ChangeMedia(change) => media::change(step, change),
+        Kind::AddAppUser(add) => app_users::add(step, add),
+        Kind::ChangeService(change) => service_accounts::change(step, change),
+        Kind::Compare(_) => {
+            step.effects.freezes = true;
+            Ok(done(false))
+        }
+        Kind::Found(_)
+        | Kind::RaiseLevel(_)
+        | Kind::NoteBackup(_)
+        | Kind::ChangeAdminToken(_)
+        | Kind::UpdateNode(_)
+        | Kind::JoinNode(_)
+        | Kind::SetStanding(_)
+        | Kind::RetireNode(_)
+        | Kind::StartMove(_)
+        | Kind::CancelMove(_)
+        | Kind::FinishMove(_)
+        | Kind::PreferLeader(_)
+        | Kind::RecoverShard(_)
+        | Kind::PauseMoves(_) => Ok(refused(Code::Internal, "a command for the meta shard")),
+    }
+}

@@ -1,0 +1,448 @@
+//! The state as commands see it while batches are applied: the stored rows, overlaid with everything written since.
+//!
+//! Rows that many commands touch are *hot*: they are kept decoded ([`KnownRows`]) and encoded once, at the end. All
+//! other rows are encoded when they are put.
+
+use std::collections::{BTreeMap, HashMap, btree_map};
+use std::iter::Peekable;
+use std::ops::Range;
+
+use bytes::Bytes;
+use foldhash::fast::RandomState;
+use prost::Message;
+use roost_proto::storage::User;
+
+use super::row_cache::{HotRow, KnownRows, RowIndex};
+use crate::storage::keys::{Home, Key};
+use crate::storage::{self, Column, Op, Read, Rows, value};
+
+/// The new state of a row.
+#[derive(Default)]
+struct Change {
+    /// `None` if the row is deleted.
+    value: Option<Bytes>,
+    /// The store does not have this row. If the row is deleted again, nothing needs to be written.
+    is_new: bool,
+    /// The row was deleted and then set again, both in this transaction. The store gets both writes, because it deletes
+    /// entries by RocksDB's `SingleDelete`, which allows one put per deletion.
+    is_replaced: bool,
+}
+
+/// Reads from the store and collects writes. All rows are in the state column, addressed by encoded key.
+pub struct Txn<'a> {
+    store: &'a dyn Read,
+    home: Home,
+    /// Deleted ranges. These deletions come before everything in `written`.
+    dropped: Vec<Range<Bytes>>,
+    written: BTreeMap<Bytes, Change>,
+    /// Rows that [`Txn::fetch`] has read ahead, as the store has them.
+    fetched: HashMap<Bytes, Option<Bytes>, RandomState>,
+    known: KnownRows,
+}
+
+impl<'a> Txn<'a> {
+    /// A view of a replica's state.
+    #[must_use]
+    pub fn new(store: &'a dyn Read, home: Home) -> Self {
+        Self::with_known(store, home, KnownRows::default())
+    }
+
+    /// As [`Txn::new`], with the decoded rows that the last transaction has left.
+    #[must_use]
+    pub fn with_known(store: &'a dyn Read, home: Home, known: KnownRows) -> Self {
+        Self {
+            store,
+            home,
+            dropped: Vec::new(),
+            written: BTreeMap::new(),
+            fetched: HashMap::default(),
+            known,
+        }
+    }
+
+    /// The replica and the generation of the state.
+    #[must_use]
+    pub fn home(&self) -> Home {
+        self.home
+    }
+
+    /// All writes: deleted ranges first, then single rows in key order.
+    #[must_use]
+    pub fn into_ops(self) -> Vec<Op> {
+        self.finish().0
+    }
+
+    /// As [`Txn::into_ops`], with the decoded rows for the next transaction. They are valid once all writes are stored.
+    #[must_use]
+    pub fn finish(mut self) -> (Vec<Op>, KnownRows) {
+        self.flush();
+        self.known.shrink();
+        let mut ops = Vec::with_capacity(self.dropped.len() + self.written.len());
+        let ranges = self.dropped.into_iter();
+        ops.extend(ranges.map(|range| Op::DeleteRange(Column::State, range)));
+        for (key, row) in self.written {
+            if row.is_replaced || row.value.is_none() {
+                ops.push(Op::Delete(Column::State, key.clone()));
+            }
+            if let Some(value) = row.value {
+                ops.push(Op::Put(Column::State, key, value));
+            }
+        }
+        (ops, self.known)
+    }
+
+    /// The value of a key, as this transaction sees it. Not for hot rows.
+    ///
+    /// # Errors
+    /// What the store reports.
+    pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, storage::Error> {
+        match self.written.get(key) {
+            Some(row) => Ok(row.value.clone()),
+            None if is_dropped(&self.dropped, key) => Ok(None),
+            None => match self.fetched.get(key) {
+                Some(value) => Ok(value.clone()),
+                None => self.store.get(Column::State, key),
+            },
+        }
+    }
+
+    /// Reads rows ahead, all in one call. This costs a fraction of reading them one by one, above all for rows that do
+    /// not exist.
+    ///
+    /// # Errors
+    /// What the store reports.
+    pub fn fetch<'k>(&mut self, keys: impl Iterator<Item = Key<'k>>) -> Result<(), storage::Error> {
+        let unknown = keys.filter_map(|key| {
+            let bytes = key.bytes();
+            let is_here = self.known.has(&key, &bytes)
+                || self.written.contains_key(&bytes[..])
+                || self.fetched.contains_key(&bytes[..]);
+            (!is_here).then(|| Bytes::copy_from_slice(&bytes))
+        });
+        let mut keys: Vec<Bytes> = unknown.collect();
+        // Reading a single row ahead saves nothing.
+        if keys.len() > 1 {
+            keys.sort_unstable();
+            keys.dedup();
+            let values = self.store.get_many(Column::State, &keys)?;
+            self.fetched.extend(keys.into_iter().zip(values));
+        }
+        Ok(())
+    }
+
+    /// Drops the rows that [`Txn::fetch`] has read. Each batch of commands needs other rows.
+    pub fn forget_fetched(&mut self) {
+        self.fetched.clear();
+    }
+
+    /// Sets a key. Not for hot rows.
+    pub fn put(&mut self, key: Bytes, value: Bytes) {
+        self.set(key, value, false);
+    }
+
+    fn set(&mut self, key: Bytes, value: Bytes, is_new: bool) {
+        match self.written.entry(key) {
+            btree_map::Entry::Vacant(row) => {
+                row.insert(Change {
+                    value: Some(value),
+                    is_new,
+                    is_replaced: false,
+                });
+            }
+            btree_map::Entry::Occupied(row) => {
+                let row = row.into_mut();
+                row.is_replaced |= row.value.is_none();
+                row.value = Some(value);
+            }
+        }
+    }
+
+    /// Deletes a key, if it exists. Not for hot rows.
+    pub fn delete(&mut self, key: Bytes) {
+        match self.written.entry(key) {
+            btree_map::Entry::Occupied(row) if row.get().is_new => drop(row.remove()),
+            row => *row.or_default() = Change::default(),
+        }
+    }
+
+    /// Deletes all keys of a half-open range. Not for hot rows.
+    pub fn delete_range(&mut self, range: Range<Bytes>) {
+        if range.start < range.end {
+            self.written.retain(|key, _| !range.contains(key));
+            self.dropped.push(range);
+        }
+    }
+
+    /// All rows of a half-open range, ascending, as this transaction sees them. For hot rows, call [`Txn::flush`]
+    /// first.
+    #[must_use]
+    pub fn scan(&self, range: Range<Bytes>) -> Scan<'_> {
+        // `BTreeMap::range` panics if the end is before the start. Such a range counts as empty here.
+        let end = range.end.max(range.start.clone());
+        let range = range.start..end;
+        Scan {
+            written: self.written.range(range.clone()).peekable(),
+            stored: self.store.scan(Column::State, range).peekable(),
+            dropped: &self.dropped,
+        }
+    }
+
+    /// Encodes the hot rows that have changed, so that scans see them.
+    pub fn flush(&mut self) {
+        self.known.write(&mut |key, value| {
+            self.written.entry(key.clone()).or_default().value = value;
+        });
+    }
+
+    /// A decoded row. Not for hot rows.
+    ///
+    /// # Errors
+    /// What the store reports, and damage to the row.
+    pub fn row<M: Message + Default>(&self, key: &Key<'_>) -> Result<Option<M>, storage::Error> {
+        self.decoded(key, &key.bytes())
+    }
+
+    fn decoded<M: Message + Default>(
+        &self,
+        key: &Key<'_>,
+        bytes: &[u8],
+    ) -> Result<Option<M>, storage::Error> {
+        let value = self.get(bytes)?;
+        value
+            .map(|value| value::decode(key.what(), bytes, value))
+            .transpose()
+    }
+
+    /// Sets a row. Not for hot rows.
+    pub fn put_row(&mut self, key: &Key<'_>, row: &impl Message) {
+        let key = key.encode();
+        let value = value::encode(&key, row);
+        self.put(key, value);
+    }
+
+    /// Sets a row that the store does not have: its number is new, or a read has just found no row. If the row is
+    /// deleted again in this transaction, nothing is written.
+    pub fn put_new_row(&mut self, key: &Key<'_>, row: &impl Message) {
+        let key = key.encode();
+        let value = value::encode(&key, row);
+        self.set(key, value, true);
+    }
+
+    /// Sets a row with an empty value.
+    pub fn put_empty(&mut self, key: &Key<'_>) {
+        let key = key.encode();
+        let value = value::seal(&key, b"");
+        self.put(key, value);
+    }
+
+    /// Deletes a row, if it exists. Not for hot rows.
+    pub fn delete_row(&mut self, key: &Key<'_>) {
+        self.delete(key.encode());
+    }
+
+    /// A copy of a hot row.
+    ///
+    /// # Errors
+    /// As [`Txn::row`].
+    pub fn hot<R: HotRow>(&mut self, key: &Key<'_>) -> Result<Option<R>, storage::Error> {
+        self.look(key).map(Option::<&R>::cloned)
+    }
+
+    /// A reference to a hot row.
+    ///
+    /// # Errors
+    /// As [`Txn::row`].
+    pub fn look<R: HotRow>(&mut self, key: &Key<'_>) -> Result<Option<&R>, storage::Error> {
+        let bytes = key.bytes();
+        self.learn::<R>(key, &bytes)?;
+        Ok(R::table(&mut self.known).get(&bytes))
+    }
+
+    fn learn<R: HotRow>(&mut self, key: &Key<'_>, bytes: &[u8]) -> Result<(), storage::Error> {
+        if !R::table(&mut self.known).has(bytes) {
+            let row: Option<R> = self.decoded(key, bytes)?;
+            R::table(&mut self.known).learn(Bytes::copy_from_slice(bytes), row);
+        }
+        Ok(())
+    }
+
+    /// Takes a hot row out, to change it without a copy. Until [`Txn::put_back`] the row counts as not existing, also
+    /// for [`Txn::flush`].
+    ///
+    /// # Errors
+    /// As [`Txn::row`].
+    pub fn take_hot<R: HotRow>(
+        &mut self,
+        key: &Key<'_>,
+    ) -> Result<(RowIndex<R>, Option<R>), storage::Error> {
+        let bytes = key.bytes();
+        self.learn::<R>(key, &bytes)?;
+        Ok(R::table(&mut self.known).take(&bytes))
+    }
+
+    /// Puts back a row that was taken, changed or not.
+    pub fn put_back<R: HotRow>(&mut self, place: RowIndex<R>, row: R, has_changed: bool) {
+        R::table(&mut self.known).put_back(place, row, has_changed);
+    }
+
+    /// Sets a hot row.
+    pub fn put_hot<R: HotRow>(&mut self, key: &Key<'_>, row: R) {
+        self.set_hot(key, Some(row));
+    }
+
+    /// Deletes a hot row, if it exists.
+    pub fn delete_hot<R: HotRow>(&mut self, key: &Key<'_>) {
+        self.set_hot::<R>(key, None);
+    }
+
+    /// A user's row.
+    ///
+    /// # Errors
+    /// As [`Txn::row`].
+    pub fn user(&mut self, name: &str) -> Result<Option<User>, storage::Error> {
+        self.hot(&Key::User(self.home, name))
+    }
+
+    /// Sets a user's row.
+    pub fn put_user(&mut self, name: &str, user: User) {
+        self.put_hot(&Key::User(self.home, name), user);
+    }
+
+    fn set_hot<R: HotRow>(&mut self, key: &Key<'_>, value: Option<R>) {
+        R::table(&mut self.known).set(&key.bytes(), value);
+    }
+}
+
+/// See [`Txn::scan`].
+pub struct Scan<'a> {
+    written: Peekable<btree_map::Range<'a, Bytes, Change>>,
+    stored: Peekable<Rows<'a>>,
+    dropped: &'a [Range<Bytes>],
+}
+
+impl Iterator for Scan<'_> {
+    type Item = Result<(Bytes, Bytes), storage::Error>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        loop {
+            let stored = match self.stored.peek() {
+                Some(Ok((key, _))) => Some(key),
+                Some(Err(_)) => return self.stored.next(),
+                None => None,
+            };
+            let written = self.written.peek().map(|&(key, _)| key);
+            let stored_first = match (stored, written) {
+                (None, None) => return None,
+                (Some(stored), Some(written)) => stored < written,
+                (stored, None) => stored.is_some(),
+                (None, Some(_)) => false,
+            };
+            if stored_first {
+                let row = self.stored.next()?;
+                if !matches!(&row, Ok((key, _)) if is_dropped(self.dropped, key)) {
+                    return Some(row);
+                }
+            } else {
+                if stored == written {
+                    self.stored.next();
+                }
+                let (key, row) = self.written.next()?;
+                if let Some(value) = &row.value {
+                    return Some(Ok((key.clone(), value.clone())));
+                }
+            }
+        }
+    }
+}
+
+/// Reads the state column, whatever column the caller names.
+impl Read for Txn<'_> {
+    fn get(&self, _: Column, key: &[u8]) -> Result<Option<Bytes>, storage::Error> {
+        self.get(key)
+    }
+
+    fn scan(&self, _: Column, range: Range<Bytes>) -> Rows<'_> {
+        Box::new(self.scan(range))
+    }
+}
+
+fn is_dropped(dropped: &[Range<Bytes>], key: &[u8]) -> bool {
+    dropped.iter().any(|range| range.contains(key))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use roost_base::types::{ReplicaId, ShardId};
+    use roost_proto::storage::OutboxHead;
+
+    use super::super::row_cache::TABLE_BYTES_MAX;
+    use super::*;
+    use crate::storage::memory::MemoryStore;
+
+    const HOME: Home = Home {
+        replica: ReplicaId(1),
+        generation: 0,
+    };
+
+    fn user(entries: u64) -> User {
+        User {
+            entries,
+            ..User::default()
+        }
+    }
+
+    fn entries(txn: &mut Txn<'_>, name: &str) -> Option<u64> {
+        let user: Option<User> = txn.hot(&Key::User(HOME, name)).unwrap();
+        user.map(|user| user.entries)
+    }
+
+    /// Goal: a transaction sees the rows that the last one has left, without reading the store. Method: nothing is
+    /// written to the store.
+    #[test]
+    fn known_rows_are_those_that_the_last_batch_left() {
+        let store = MemoryStore::new();
+        let mut txn = Txn::new(&store, HOME);
+        for (name, count) in [("ann", 1), ("bob", 2), ("eve", 3)] {
+            txn.put_hot(&Key::User(HOME, name), user(count));
+        }
+        let (_, known) = txn.finish();
+
+        let mut txn = Txn::with_known(&store, HOME, known);
+        assert_eq!(entries(&mut txn, "ann"), Some(1));
+        txn.put_hot(&Key::User(HOME, "bob"), user(20));
+        txn.delete_hot::<User>(&Key::User(HOME, "eve"));
+        let (ops, known) = txn.finish();
+        assert_eq!(ops.len(), 2, "rows that were only read are not written");
+
+        let mut txn = Txn::with_known(&store, HOME, known);
+        let seen = ["ann", "bob", "eve"].map(|name| entries(&mut txn, name));
+        assert_eq!(seen, [Some(1), Some(20), None]);
+    }
+
+    /// Goal: the rows of one kind stay within their bound and do not push out rows of another kind.
+    #[test]
+    fn known_rows_are_bounded_by_kind() {
+        let store = MemoryStore::new();
+        let mut known = KnownRows::default();
+        let head = Key::OutboxHead(HOME, ShardId(1));
+        let mut most = 0;
+        for number in 0..20_000 {
+            let mut txn = Txn::with_known(&store, HOME, known);
+            if number == 0 {
+                txn.put_hot(&head, OutboxHead::default());
+            }
+            txn.put_hot(&Key::User(HOME, &format!("user{number}")), user(1));
+            known = txn.finish().1;
+            most = most.max(known.bytes());
+        }
+        assert!(
+            (TABLE_BYTES_MAX / 2..=2 * TABLE_BYTES_MAX).contains(&most),
+            "{most}"
+        );
+        let mut txn = Txn::with_known(&store, HOME, known);
+        let head: Option<OutboxHead> = txn.hot(&head).unwrap();
+        assert_eq!(head, Some(OutboxHead::default()));
+    }
+}

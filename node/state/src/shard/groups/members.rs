@@ -1,0 +1,250 @@
+//! The members of a group and their roles, in memory. [`groups`](super::management) changes a copy, compares it with the original, and stores
+//! and tells the difference.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use roost_base::types::{APP_GROUP, UserId};
+use roost_proto::storage::{GroupEdit, GroupRow, Joining, MemberRow, Outcome, Recipient, User};
+use roost_proto::v1::{Code, GroupMember, GroupNotice, GroupRole};
+
+use super::fan_out::{self, NOT_A_MEMBER};
+use super::group_receipts;
+use crate::shard::accounts::erasure;
+use crate::shard::engine::apply_context::Step;
+use crate::shard::engine::rejection::refused;
+use crate::storage::Error;
+use crate::storage::keys::Key;
+
+/// The rows of a group, while a command works on them.
+#[derive(Clone, PartialEq)]
+pub(crate) struct Roster {
+    pub(crate) name: String,
+    pub(crate) user: User,
+    pub(crate) row: GroupRow,
+    pub(crate) members: BTreeMap<u64, MemberRow>,
+    numbers: BTreeMap<String, u64>,
+}
+
+pub(crate) fn is_person(user: &str) -> bool {
+    UserId::is_valid(user) && !UserId::is_group(user)
+}
+
+pub(crate) fn only_removes(edit: &GroupEdit) -> bool {
+    let removal = GroupEdit {
+        remove: edit.remove.clone(),
+        ..GroupEdit::default()
+    };
+    *edit == removal
+}
+
+/// A member as others see it.
+pub fn shown_member(member: &MemberRow) -> GroupMember {
+    GroupMember {
+        user: member.user.clone(),
+        role: member.role,
+        is_invited: member.joining() == Joining::Asked,
+    }
+}
+
+impl Roster {
+    pub(crate) fn load(step: &Step<'_, '_>, name: &str, user: User) -> Result<Self, Error> {
+        let row: Option<GroupRow> = step.txn.row(&Key::Group(step.home(), name))?;
+        let members = fan_out::members(step, name)?;
+        let numbers = members.iter();
+        let numbers = numbers.map(|(number, member)| (member.user.clone(), *number));
+        Ok(Self {
+            name: name.to_owned(),
+            user,
+            row: row.unwrap_or_default(),
+            numbers: numbers.collect(),
+            members: members.into_iter().collect(),
+        })
+    }
+
+    /// A group without members. It continues from an erased one of the same address.
+    pub(crate) fn new(step: &Step<'_, '_>, name: &str) -> Result<Self, Error> {
+        let user = User {
+            is_group: true,
+            ..erasure::new_user(step, name)?
+        };
+        let row = GroupRow {
+            next_member: step.sums.skipped_numbers + 1,
+            ..GroupRow::default()
+        };
+        Ok(Self {
+            name: name.to_owned(),
+            user,
+            row,
+            members: BTreeMap::new(),
+            numbers: BTreeMap::new(),
+        })
+    }
+
+    pub(crate) fn put_user(&self, step: &mut Step<'_, '_>) {
+        if !self.members.is_empty() {
+            step.txn.put_user(&self.name, self.user.clone());
+        }
+    }
+
+    pub(crate) fn recipients(&self, is_one: impl Fn(u64) -> bool) -> Vec<Recipient> {
+        let members = self.members.iter();
+        let members = members.filter(|(number, _)| is_one(**number));
+        let recipients = members.map(|(number, member)| Recipient {
+            user: member.user.clone(),
+            number: *number,
+            joined_at: member.joined_at,
+        });
+        recipients.collect()
+    }
+
+    fn role(&self, user: &str) -> Option<GroupRole> {
+        let number = self.numbers.get(user)?;
+        self.members.get(number).map(MemberRow::role)
+    }
+
+    /// The row of this member, if it is still the same one.
+    pub(crate) fn member(&mut self, member: &Recipient) -> Option<&mut MemberRow> {
+        let row = self.members.get_mut(&member.number)?;
+        (row.user == member.user).then_some(row)
+    }
+
+    /// Owners may change everything, administrators everything but roles and owners. Others may leave.
+    pub(crate) fn check_right(&self, by: &str, edit: &GroupEdit) -> Result<(), Outcome> {
+        let Some(role) = self.role(by) else {
+            return Err(refused(Code::NotFound, NOT_A_MEMBER));
+        };
+        let is_owner = |user: &String| self.role(user) == Some(GroupRole::Owner);
+        let may = match role {
+            GroupRole::Owner => true,
+            GroupRole::Admin => edit.roles.is_empty() && !edit.remove.iter().any(is_owner),
+            GroupRole::Member | GroupRole::Unspecified => false,
+        };
+        if may || edit.only_removes(by) {
+            Ok(())
+        } else {
+            Err(refused(
+                Code::Forbidden,
+                "this needs an administrator of the group, or for roles an owner",
+            ))
+        }
+    }
+
+    /// False if the group would have too many members.
+    pub(crate) fn apply(&mut self, by: &str, edit: &GroupEdit) -> bool {
+        if !edit.name.is_empty() {
+            self.row.name.clone_from(&edit.name);
+        }
+        if let Some(only_admins_post) = edit.only_admins_post {
+            self.row.only_admins_post = only_admins_post;
+        }
+        for user in &edit.remove {
+            if self.remove(user) && user != by {
+                // The former member may know the code, and is not to come back with it.
+                self.row.invite_hash.clear();
+            }
+        }
+        let removed: BTreeSet<&String> = edit.remove.iter().collect();
+        let add = edit.add.iter().filter(|user| !removed.contains(user));
+        let add: Vec<&str> = add.map(String::as_str).collect();
+        if !self.add(&add, by) {
+            return false;
+        }
+        for wanted in &edit.roles {
+            self.give(&wanted.user, wanted.role());
+        }
+        self.find_owner();
+        true
+    }
+
+    /// Adds users who are to be asked. False if there are too many.
+    pub(crate) fn add(&mut self, users: &[&str], by: &str) -> bool {
+        let taken: Vec<u64> = self.members.keys().copied().collect();
+        let mut places = group_receipts::free_places(taken.into_iter());
+        for user in users {
+            if !is_person(user) || self.numbers.contains_key(*user) {
+                continue;
+            }
+            let Some(place) = places.next() else {
+                return false;
+            };
+            let number = group_receipts::number(self.row.next_member, place);
+            self.row.next_member += 1;
+            let member = MemberRow {
+                user: (*user).to_owned(),
+                role: GroupRole::Member.into(),
+                joining: Joining::Asked.into(),
+                by: by.to_owned(),
+                since: self.user.next_seq,
+                joined_at: None,
+            };
+            self.members.insert(number, member);
+            self.numbers.insert((*user).to_owned(), number);
+        }
+        true
+    }
+
+    /// Makes the only user the owner. The others need not be told of the one who adds them.
+    pub(crate) fn begin(&mut self) {
+        for member in self.members.values_mut() {
+            member.set_role(GroupRole::Owner);
+            member.set_joining(Joining::Done);
+            member.by.clear();
+        }
+    }
+
+    fn give(&mut self, user: &str, role: GroupRole) {
+        let number = self.numbers.get(user);
+        if let Some(member) = number.and_then(|number| self.members.get_mut(number))
+            && role != GroupRole::Unspecified
+        {
+            member.set_role(role);
+        }
+    }
+
+    /// False if the user is no member.
+    pub(crate) fn remove(&mut self, user: &str) -> bool {
+        let number = self.numbers.remove(user);
+        number.is_some_and(|number| self.members.remove(&number).is_some())
+    }
+
+    /// Without an owner, the oldest administrator becomes one, or else the oldest member. Users who were only asked come last. A group
+    /// of the app has no owner: only services change it.
+    pub(crate) fn find_owner(&mut self) {
+        let mut members = self.members.values();
+        if self.name.starts_with(APP_GROUP)
+            || members.any(|member| member.role() == GroupRole::Owner)
+        {
+            return;
+        }
+        let rank = |member: &&mut MemberRow| (member.joining() != Joining::Asked, member.role());
+        if let Some(member) = self.members.values_mut().rev().max_by_key(rank) {
+            member.set_role(GroupRole::Owner);
+        }
+    }
+
+    /// What the members hear of a change. `None` if they hear nothing: users who were only asked are none of their business.
+    pub(crate) fn news_since(&self, before: &Self, told: GroupNotice) -> Option<GroupNotice> {
+        let is_known = |member: &&MemberRow| member.joining() == Joining::Done;
+        let gone = before.members.iter();
+        let gone = gone.filter(|(number, _)| !self.members.contains_key(number));
+        let removed = gone.map(|(_, member)| member).filter(is_known);
+        let given = self.members.iter().filter(|(number, member)| {
+            let before = before.members.get(number);
+            before.is_some_and(|before| before.role != member.role)
+        });
+        let roles = given
+            .map(|(_, member)| member)
+            .filter(is_known)
+            .map(shown_member);
+        let told = GroupNotice {
+            removed: removed.map(|member| member.user.clone()).collect(),
+            roles: roles.collect(),
+            ..told
+        };
+        let is_news = told.has_new_picture
+            || !(told.removed.is_empty() && told.roles.is_empty())
+            || self.row.name != before.row.name
+            || self.row.only_admins_post != before.row.only_admins_post;
+        is_news.then_some(told)
+    }
+}

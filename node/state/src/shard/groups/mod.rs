@@ -1,0 +1,7 @@
+//! Groups: membership, the fan-out of messages to members, and their receipts.
+
+pub(crate) mod fan_out;
+pub mod group_receipts;
+pub(crate) mod management;
+pub(crate) mod members;
+pub(crate) mod memberships;

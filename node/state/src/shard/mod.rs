@@ -1,0 +1,36 @@
+//! The replicated state machine of a user shard: queues, devices, chains, receipts, outbox.
+//!
+//! This state machine is pure: the same log gives the same bytes on every replica. It uses no clock, randomness,
+//! network or tasks. The proposer writes the time and the limits into each batch.
+//!
+//! `machine` dispatches each command to a module, which works on a [`Txn`]. A command that is refused as a whole changes
+//! nothing. Each command does a bounded amount of work. If work is left, the answer says `more`, a row records the rest
+//! (`Trim`, or a due `Expiry`), and the next command of the same kind continues.
+
+mod accounts;
+mod engine;
+pub mod groups;
+mod queue;
+pub mod read;
+mod recovery;
+#[cfg(test)]
+mod tests;
+
+pub use accounts::app_users::{TOKEN_LIFE_MAX_MS, check_expiry};
+pub use accounts::lookup_budget::{lookup_hash, lookup_wait_ms, too_many_lookups};
+pub use accounts::pubsub::{DEVICE_NAMES, DEVICE_NOTES, ITEMS_MAX, TOPIC_DEFAULT, TOPIC_PRIVATE};
+pub use accounts::push_pending::need;
+pub use accounts::push_targets::TOKEN_BYTES_MAX;
+pub use accounts::settings::LINK_VALID_MS;
+pub use accounts::webhooks::message_id;
+pub use engine::apply_context::clients_behind_ms;
+pub(crate) use engine::apply_context::level_after;
+pub use engine::effects::{Effects, SenderFill, UserFill};
+pub(crate) use engine::rejection::{done, refused};
+pub use engine::row_cache::KnownRows;
+pub use engine::state_machine::{BatchOutcome, Machine, UserShard};
+pub use engine::timers::{PIN_VALID_MS, expires_ms, is_external};
+pub use engine::txn::Txn;
+pub use groups::management::NAMES_MAX;
+pub use groups::members::shown_member;
+pub use recovery::seq_gaps::{AHEAD, DROPPED_SEQ, Leap, SKIPPED_MAX, is_foreign};

@@ -1,0 +1,110 @@
+//! Deletes what is only kept for a while: ids of days that have left the window, and the rows of senders that have sent
+//! nothing for as long.
+
+use bytes::Bytes;
+use roost_base::types::{DeviceId, UserHash};
+use roost_proto::storage::{Outcome, Sender, SenderUse, SweepPosition};
+
+use super::{dedup, dedup_quota, producers};
+use crate::shard::engine::apply_context::Step;
+use crate::shard::engine::rejection::done;
+use crate::storage::keys::{self, Home, Key};
+use crate::storage::{Column, Error, value};
+
+/// How many sender rows one sweep command looks at.
+const STEP_ROWS_MAX: usize = 4096;
+
+/// Continues the sweep. It looks at the `Sender` rows first, then at the `SenderUse` rows.
+pub(crate) fn sweep(step: &mut Step<'_, '_>) -> Result<Outcome, Error> {
+    let home = step.home();
+    if step.sums.swept_day < step.sums.first_id_day {
+        let before = keys::sent_ids_before(home, step.sums.first_id_day);
+        step.txn.delete_range(before);
+        step.sums.swept_day = step.sums.first_id_day;
+    }
+    step.txn.flush();
+    let from = step.sums.sweep.take().unwrap_or_default();
+    let next = delete_empty(step, &from)?;
+    step.sums.sweep = next.or_else(|| {
+        (!from.uses).then(|| SweepPosition {
+            uses: true,
+            ..SweepPosition::default()
+        })
+    });
+    Ok(done(step.sums.sweep.is_some()))
+}
+
+/// Deletes empty rows of one kind, in one bounded step after `from`. Returns where the next step starts, or `None` at
+/// the end.
+fn delete_empty(
+    step: &mut Step<'_, '_>,
+    from: &SweepPosition,
+) -> Result<Option<SweepPosition>, Error> {
+    let home = step.home();
+    let mut range = if from.uses {
+        keys::sender_uses(home)
+    } else {
+        keys::senders(home)
+    };
+    if let Some(last) = key_at(home, from) {
+        // No key is a prefix of another of its kind, so this is the smallest key after the last one.
+        range.start = [&last.bytes()[..], &[0]].concat().into();
+    }
+    let rows = step.txn.scan(range).take(STEP_ROWS_MAX);
+    let rows: Vec<_> = rows.collect::<Result<_, _>>()?;
+    let is_full = rows.len() == STEP_ROWS_MAX;
+    let mut last = None;
+    for (bytes, value) in rows {
+        let key = Key::decode(Column::State, &bytes)?;
+        match key {
+            Key::Sender(..) => {
+                let mut row: Sender = value::decode(key.what(), &bytes, value)?;
+                dedup::forget_before(&mut row, dedup_quota::first_part(step.sums.first_id_day));
+                producers::prune(step, &mut row.chains);
+                if row.chains.is_empty() && row.parts.is_empty() && row.first_ids.is_empty() {
+                    step.txn.delete_hot::<Sender>(&key);
+                }
+            }
+            Key::SenderUse(..) => {
+                let mut row: SenderUse = value::decode(key.what(), &bytes, value)?;
+                dedup_quota::prune(step, &mut row);
+                if row == SenderUse::default() {
+                    step.txn.delete_hot::<SenderUse>(&key);
+                }
+            }
+            _ => continue,
+        }
+        last = position_of(&key);
+    }
+    Ok(last.filter(|_| is_full))
+}
+
+/// The key of the last row that a sweep has looked at. `None` at the start of a kind.
+fn key_at(home: Home, at: &SweepPosition) -> Option<Key<'static>> {
+    let hash = |bytes: &[u8]| bytes.try_into().ok().map(UserHash);
+    let (sender, device) = (hash(&at.sender)?, DeviceId(at.device));
+    Some(if at.uses {
+        Key::SenderUse(home, sender, device)
+    } else {
+        Key::Sender(home, hash(&at.recipient)?, sender, device)
+    })
+}
+
+fn position_of(key: &Key<'_>) -> Option<SweepPosition> {
+    let bytes = |hash: UserHash| Bytes::copy_from_slice(&hash.0);
+    match *key {
+        Key::Sender(_, recipient, sender, device) => Some(SweepPosition {
+            uses: false,
+            recipient: bytes(recipient),
+            sender: bytes(sender),
+            device: device.0,
+        }),
+        Key::SenderUse(_, sender, device) => Some(SweepPosition {
+            uses: true,
+            recipient: Bytes::new(),
+            sender: bytes(sender),
+            device: device.0,
+        }),
+        _ => None,
+    }
+}

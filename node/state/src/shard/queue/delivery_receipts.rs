@@ -1,0 +1,173 @@
+//! Which entries are delivered, and the receipts that tell the senders: *delivered* when the first device has
+//! acknowledged an entry, *expired* when an entry is deleted without any acknowledgement.
+//!
+//! A new device starts at the delivered mark (`User.delivered_seq`), so every device acknowledges a
+//! range that begins at or below the mark, and one number describes what is delivered. An entry that
+//! is deleted without acknowledgement is reported as expired before the mark passes it, so a
+//! watermark never claims that it was delivered.
+//!
+//! For messages to a group, the group gets a receipt that names exactly those that are delivered
+//! ([`group_ticks`](crate::shard::groups::group_receipts)), and none for expired ones. When an account ends, nobody waits for it any more, so the group
+//! is told of those, too.
+//!
+//! Entries without a sender ([`entries::has_sender`]) get no receipts.
+
+use std::collections::BTreeMap;
+
+use roost_proto::storage::outbox_item::Content;
+use roost_proto::storage::{GroupReceipt, User};
+use roost_proto::v1::{Range, Receipt, Status};
+
+use super::dedup;
+use super::entries::{self, EntryHeader};
+use crate::shard::engine::apply_context::Step;
+use crate::shard::engine::outbox;
+use crate::shard::engine::outbox::Owed;
+use crate::storage::Error;
+
+/// How many entries are read at a time to tell their senders.
+const TELL_STEP_ENTRIES_MAX: usize = 4096;
+
+/// Whether some device has acknowledged an entry. Only valid for entries that still exist.
+pub(crate) fn covers(user: &User, seq: u64) -> bool {
+    seq <= user.delivered_seq
+}
+
+/// Moves the mark over the newest entry, which has no sender, if nothing before it is undelivered.
+/// New devices then start after it, and it may be evicted from a full queue.
+pub(crate) fn pass_newest(user: &mut User, seq: u64) {
+    if user.delivered_seq == seq - 1 {
+        if user.told_seq == user.delivered_seq {
+            user.told_seq = seq;
+        }
+        user.delivered_seq = seq;
+    }
+}
+
+/// Moves the mark over deleted entries, and sends *delivered* receipts up to it in a bounded step.
+/// Returns false if the outbox has no room. The caller stores `user`.
+pub(crate) fn tell(step: &mut Step<'_, '_>, name: &str, user: &mut User) -> Result<bool, Error> {
+    user.delivered_seq = user.delivered_seq.max(user.trimmed_seq);
+    user.told_seq = user.told_seq.max(user.trimmed_seq);
+    if user.told_seq == user.delivered_seq {
+        return Ok(true);
+    }
+    let (first, last) = (user.told_seq + 1, user.delivered_seq);
+    let entries = entries::headers(step, name, first, last, TELL_STEP_ENTRIES_MAX)?;
+    if !outbox::owe(step, watermarks(name, user, entries.iter()))? {
+        return Ok(false);
+    }
+    user.told_seq = match entries.last() {
+        Some(entry) if entries.len() == TELL_STEP_ENTRIES_MAX => entry.seq,
+        _ => user.delivered_seq,
+    };
+    Ok(true)
+}
+
+/// Tells the senders of entries that are about to be deleted, in ascending order. Entries that no device has
+/// acknowledged are reported as *expired*, and their ids are marked so. The others are reported as *delivered* if that
+/// was not done before. False, with nothing written, if the outbox has no room.
+pub(crate) fn report(
+    step: &mut Step<'_, '_>,
+    name: &str,
+    user: &User,
+    gone: &[EntryHeader],
+) -> Result<bool, Error> {
+    let lost = || gone.iter().filter(|entry| !covers(user, entry.seq));
+    let untold = gone
+        .iter()
+        .filter(|e| e.seq > user.told_seq && covers(user, e.seq));
+    // An *expired* receipt must come before a watermark that covers the same entries.
+    let mut receipts = expired(name, user, lost());
+    receipts.extend(watermarks(name, user, untold));
+    if user.removed {
+        receipts.extend(for_groups(lost(), true));
+    }
+    if !outbox::owe(step, receipts)? {
+        return Ok(false);
+    }
+    for entry in lost().filter(|entry| entry.has_sender && entry.in_group.is_none()) {
+        dedup::mark_expired(step, name, user.incarnation, entry)?;
+    }
+    Ok(true)
+}
+
+/// For entries that are delivered, as all before them: a *delivered* watermark for each sender, at its last entry, and the receipts
+/// for groups.
+fn watermarks<'k>(
+    name: &str,
+    user: &User,
+    entries: impl Iterator<Item = &'k EntryHeader> + Clone,
+) -> Vec<Owed> {
+    let of_people = entries.clone().filter(|entry| is_of_person(entry));
+    let last: BTreeMap<&str, u64> = of_people.map(|e| (e.from.as_str(), e.seq)).collect();
+    let receipts = last.into_iter().map(|(sender, up_to_seq)| {
+        let receipt = outbox::watermark(name, user, Status::Delivered, up_to_seq);
+        (sender.to_owned(), Content::Receipt(receipt))
+    });
+    receipts.chain(for_groups(entries, false)).collect()
+}
+
+/// For each group, which of these messages a member has, or will never have.
+fn for_groups<'k>(entries: impl Iterator<Item = &'k EntryHeader>, are_dropped: bool) -> Vec<Owed> {
+    let mut receipts: BTreeMap<(&str, u64, u64), Vec<Range>> = BTreeMap::new();
+    for entry in entries.filter(|entry| entry.has_sender) {
+        if let Some(at) = &entry.in_group {
+            let key = (&at.group[..], at.place.incarnation, at.member);
+            extend(receipts.entry(key).or_default(), at.place.seq);
+        }
+    }
+    let owed = receipts
+        .into_iter()
+        .map(|((group, incarnation, member), places)| {
+            let (delivered, dropped) = if are_dropped {
+                (Vec::new(), places)
+            } else {
+                (places, Vec::new())
+            };
+            let receipt = GroupReceipt {
+                incarnation,
+                member,
+                delivered,
+                dropped,
+                read: None,
+            };
+            (group.to_owned(), Content::GroupReceipt(receipt))
+        });
+    owed.collect()
+}
+
+fn is_of_person(entry: &EntryHeader) -> bool {
+    entry.has_sender && entry.in_group.is_none()
+}
+
+/// Returns an *expired* receipt for each sender that names exactly these entries.
+fn expired<'k>(
+    name: &str,
+    user: &User,
+    entries: impl Iterator<Item = &'k EntryHeader>,
+) -> Vec<Owed> {
+    let mut ranges: BTreeMap<&str, Vec<Range>> = BTreeMap::new();
+    for entry in entries.filter(|entry| is_of_person(entry)) {
+        extend(ranges.entry(&entry.from).or_default(), entry.seq);
+    }
+    let receipts = ranges.into_iter().map(|(sender, exactly)| {
+        let receipt = Receipt {
+            exactly,
+            ..outbox::receipt(name, user, Status::Expired)
+        };
+        (sender.to_owned(), Content::Receipt(receipt))
+    });
+    receipts.collect()
+}
+
+/// Adds a seq that is higher than all others.
+pub(crate) fn extend(ranges: &mut Vec<Range>, seq: u64) {
+    match ranges.last_mut() {
+        Some(range) if range.last + 1 == seq => range.last = seq,
+        _ => ranges.push(Range {
+            first: seq,
+            last: seq,
+        }),
+    }
+}

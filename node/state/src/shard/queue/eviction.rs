@@ -1,0 +1,137 @@
+//! Room in a queue: how much of it a sender may hold, and which entries are evicted for a new one.
+//!
+//! All messages and notices that one user causes hold at most as much of a queue as is still free ([`Bound`]). They are
+//! counted only when more than an eighth of the queue is taken, so most messages need only one comparison.
+//!
+//! Entries that some device has acknowledged are kept for the other devices until their room is needed. Then the oldest
+//! of them are evicted. Their senders have been told that they are delivered, or are told now. The other devices find a
+//! skipped range. So a queue is full only if no device has acknowledged any of its entries.
+
+use roost_base::limits::Bound;
+use roost_base::types::UserHash;
+use roost_proto::storage::User;
+use roost_proto::v1::Code;
+
+use super::{delivery_receipts, entries};
+use crate::shard::engine::apply_context::Step;
+use crate::storage::Error;
+
+/// How many entries are evicted for one message. If it needs more room, it is refused for now, and the retry evicts
+/// more.
+const EVICT_STEP_ENTRIES_MAX: usize = 4096;
+
+/// How many entries are evicted at once, at most; fewer from a queue with a small bound.
+const EVICT_PAGE_ENTRIES_MAX: u64 = 64;
+
+/// Whether a queue takes one more entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Vacancy {
+    /// Yes. If more than an eighth of the queue is taken, the entry is `counted` in its sender's share.
+    Free { counted: bool },
+    /// Not yet, but a retry may succeed: entries wait for their deletion, or the outbox is full.
+    Later,
+    /// No, for this reason.
+    None(Code),
+}
+
+/// Makes room for one more entry of a sender, if there can be any. The caller stores `user`.
+pub(crate) fn make(
+    step: &mut Step<'_, '_>,
+    name: &str,
+    user: &mut User,
+    from: UserHash,
+    bytes: u64,
+) -> Result<Vacancy, Error> {
+    if is_ample(step, user, bytes) {
+        return Ok(Vacancy::Free { counted: false });
+    }
+    let mut evicted = 0;
+    while let Some(code) = lack(step, name, user, from, bytes)? {
+        if user.trimmed_seq < user.done_seq || evicted >= EVICT_STEP_ENTRIES_MAX {
+            return Ok(Vacancy::Later);
+        }
+        match evict(step, name, user)? {
+            Some(0) => return Ok(Vacancy::None(code)),
+            Some(more) => evicted += more,
+            None => return Ok(Vacancy::Later),
+        }
+    }
+    Ok(Vacancy::Free { counted: true })
+}
+
+/// Whether the queue is so empty that one more entry need not count in its holder's share.
+pub(crate) fn is_ample(step: &Step<'_, '_>, user: &User, bytes: u64) -> bool {
+    let (entries, all_bytes) = bounds(step, user);
+    entries.is_ample(1) && all_bytes.is_ample(bytes)
+}
+
+/// Whether there is room for one more entry without removing others.
+pub(crate) fn is_free(step: &Step<'_, '_>, user: &User, bytes: u64) -> bool {
+    let (entries, all_bytes) = bounds(step, user);
+    entries.has_room(1) && all_bytes.has_room(bytes)
+}
+
+/// Whether there is room for a notice that another user has caused. All of them leave half of the queue free: strangers can cause any
+/// number, and nobody answers for them.
+pub(crate) fn is_half_free(step: &Step<'_, '_>, user: &User, bytes: u64) -> bool {
+    let (entries, all_bytes) = bounds(step, user);
+    entries.allows(user.entries, 1) && all_bytes.allows(user.bytes, bytes)
+}
+
+/// Whether a message that nobody sends again still finds room while entries wait for their deletion: up to twice the bounds.
+pub(crate) fn may_overfill(step: &Step<'_, '_>, user: &User, bytes: u64) -> bool {
+    let twice = |bound: Bound| Bound {
+        max: bound.max.saturating_mul(2),
+        ..bound
+    };
+    let (entries, all_bytes) = bounds(step, user);
+    twice(entries).has_room(1) && twice(all_bytes).has_room(bytes)
+}
+
+fn bounds(step: &Step<'_, '_>, user: &User) -> (Bound, Bound) {
+    let entries = Bound {
+        max: step.limits.queue_entries_max,
+        taken: user.entries,
+    };
+    let bytes = Bound {
+        max: step.limits.queue_bytes_max,
+        taken: user.bytes,
+    };
+    (entries, bytes)
+}
+
+/// Why a queue has no room for one more entry of a sender. `None` if there is room.
+fn lack(
+    step: &mut Step<'_, '_>,
+    name: &str,
+    user: &User,
+    from: UserHash,
+    bytes: u64,
+) -> Result<Option<Code>, Error> {
+    let (entries, all_bytes) = bounds(step, user);
+    if !entries.has_room(1) || !all_bytes.has_room(bytes) {
+        return Ok(Some(Code::QueueFull));
+    }
+    let held = entries::share(step, name, from)?;
+    let is_allowed = entries.allows(held.entries, 1) && all_bytes.allows(held.bytes, bytes);
+    Ok((!is_allowed).then_some(Code::SenderQuota))
+}
+
+/// Deletes one page of the oldest entries that some device has acknowledged, and returns their number. `None` if the
+/// outbox has no room for the receipts.
+fn evict(step: &mut Step<'_, '_>, name: &str, user: &mut User) -> Result<Option<usize>, Error> {
+    let page = (step.limits.queue_entries_max / 64).clamp(1, EVICT_PAGE_ENTRIES_MAX) as usize;
+    let oldest = entries::headers(step, name, user.done_seq + 1, user.delivered_seq, page)?;
+    let Some(last) = oldest.last().map(|entry| entry.seq) else {
+        return Ok(Some(0));
+    };
+    if !delivery_receipts::report(step, name, user, &oldest)? {
+        return Ok(None);
+    }
+    entries::remove(step, name, user, &oldest)?;
+    (user.done_seq, user.trimmed_seq) = (last, last);
+    user.told_seq = user.told_seq.max(last);
+    step.effects.evicted_entries += oldest.len() as u64;
+    step.wake(name);
+    Ok(Some(oldest.len()))
+}

@@ -1,0 +1,20 @@
+//! A user's message queue: accepting messages exactly once and in order, acknowledgements, expiry,
+//! eviction, and receipts.
+
+pub(crate) mod accept;
+pub(crate) mod acks;
+pub(crate) mod cleanup_schedule;
+pub(crate) mod dedup;
+pub(crate) mod dedup_quota;
+pub(crate) mod dedup_sweep;
+pub(crate) mod delivery_receipts;
+pub(crate) mod entries;
+pub(crate) mod eviction;
+pub(crate) mod expiry;
+pub(crate) mod message_index;
+pub(crate) mod notices;
+pub(crate) mod producers;
+pub(crate) mod read_marks;
+pub(crate) mod receipts;
+pub(crate) mod redaction;
+pub(crate) mod sent_copies;

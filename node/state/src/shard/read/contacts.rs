@@ -1,0 +1,182 @@
+//! What users know of each other.
+
+use roost_base::auth::ClusterSecret;
+use roost_proto::accounts::Profile;
+use roost_proto::storage::{
+    GroupRow, GroupTicks, ItemRow, Lookups, MemberRow, MembershipRow, TopicRow,
+};
+use roost_proto::v1::Contact;
+
+use super::{Reader, decoded};
+use crate::shard::engine::numbered_rows;
+use crate::storage::keys::{self, Key};
+use crate::storage::{Column, Error, value};
+
+impl Reader<'_> {
+    /// The users that a user has blocked, in order.
+    ///
+    /// # Errors
+    /// As [`Reader::applied`].
+    pub fn blocked(&self, name: &str) -> Result<Vec<String>, Error> {
+        let rows = self
+            .store
+            .scan(Column::State, keys::blocks_of(self.home, name));
+        let rows = decoded(rows, usize::MAX, |key, _, _| {
+            Ok(match key {
+                Key::Block(_, _, blocked) => Some(blocked.to_owned()),
+                _ => None,
+            })
+        });
+        Ok(rows?.into_iter().flatten().collect())
+    }
+
+    /// The contact list of a user, in order.
+    ///
+    /// # Errors
+    /// As [`Reader::applied`].
+    pub fn contacts(&self, name: &str) -> Result<Vec<Contact>, Error> {
+        let rows = self
+            .store
+            .scan(Column::State, keys::contacts_of(self.home, name));
+        let rows = decoded(rows, usize::MAX, |key, bytes, value| {
+            let contact: Contact = value::decode(key.what(), bytes, value)?;
+            Ok(match key {
+                Key::Contact(_, _, user) => Some(Contact {
+                    user: user.to_owned(),
+                    ..contact
+                }),
+                _ => None,
+            })
+        });
+        Ok(rows?.into_iter().flatten().collect())
+    }
+
+    /// What a user knows of another one. `None` if the other one is blocked.
+    ///
+    /// # Errors
+    /// As [`Reader::applied`].
+    pub fn contact(&self, name: &str, other: &str) -> Result<Option<Contact>, Error> {
+        let block = Key::Block(self.home, name, other);
+        if self.store.get(Column::State, &block.bytes())?.is_some() {
+            return Ok(None);
+        }
+        let key = Key::Contact(self.home, name, other);
+        Ok(Some(value::get(self.store, &key)?.unwrap_or_default()))
+    }
+
+    /// Returns the hashes of the peers that a user has paid for looking up.
+    ///
+    /// # Errors
+    /// As [`Reader::applied`].
+    pub fn lookups(&self, name: &str) -> Result<Vec<u64>, Error> {
+        let row: Option<Lookups> = value::get(self.store, &Key::Lookups(self.home, name))?;
+        Ok(row.unwrap_or_default().peers)
+    }
+
+    /// Whether `peer` has written to a user recently, or has a presence subscription with them.
+    ///
+    /// # Errors
+    /// As [`Reader::applied`].
+    pub fn has_heard_from(
+        &self,
+        secret: &ClusterSecret,
+        name: &str,
+        peer: &str,
+    ) -> Result<bool, Error> {
+        let contact = self.contact(name, peer)?.unwrap_or_default();
+        if contact.sees || contact.is_seen || contact.is_asked {
+            return Ok(true);
+        }
+        let range = keys::senders_of(self.home, secret.user_hash(name), secret.user_hash(peer));
+        let first = self.store.scan(Column::State, range).next();
+        Ok(first.transpose()?.is_some())
+    }
+
+    /// What other people see of a user.
+    ///
+    /// # Errors
+    /// As [`Reader::applied`].
+    pub fn profile(&self, name: &str) -> Result<Profile, Error> {
+        Ok(value::get(self.store, &Key::Profile(self.home, name))?.unwrap_or_default())
+    }
+
+    /// A topic that a user publishes.
+    ///
+    /// # Errors
+    /// As [`Reader::applied`].
+    pub fn topic(&self, name: &str, topic: &str) -> Result<Option<TopicRow>, Error> {
+        value::get(self.store, &Key::Topic(self.home, name, topic))
+    }
+
+    /// The names of the topics that a user publishes, in order.
+    ///
+    /// # Errors
+    /// As [`Reader::applied`].
+    pub fn topics(&self, name: &str) -> Result<Vec<String>, Error> {
+        let range = keys::topics_of(self.home, name);
+        let rows = self.store.scan(Column::State, range);
+        let names = decoded(rows, usize::MAX, |key, _, _| {
+            Ok(match key {
+                Key::Topic(_, _, topic) => Some(topic.to_owned()),
+                _ => None,
+            })
+        });
+        Ok(names?.into_iter().flatten().collect())
+    }
+
+    /// A group, and its members with their numbers; empty if there is none.
+    ///
+    /// # Errors
+    /// As [`Reader::applied`].
+    pub fn group(&self, name: &str) -> Result<(GroupRow, Vec<(u64, MemberRow)>), Error> {
+        let (home, store) = (self.home, self.store);
+        let row: GroupRow = value::get(store, &Key::Group(home, name))?.unwrap_or_default();
+        let key = |number| Key::Member(home, name, number);
+        let members = numbered_rows::rows(store, 0..u64::MAX, key).collect::<Result<_, _>>()?;
+        Ok((row, members))
+    }
+
+    /// Which members have a message of a group. `None` if it is not known any more.
+    ///
+    /// # Errors
+    /// As [`Reader::applied`].
+    pub fn group_ticks(&self, name: &str, seq: u64) -> Result<Option<GroupTicks>, Error> {
+        value::get(self.store, &Key::GroupTicks(self.home, name, seq))
+    }
+
+    /// The addresses and names of the groups that a user belongs to, in order.
+    ///
+    /// # Errors
+    /// As [`Reader::applied`].
+    pub fn memberships(&self, name: &str) -> Result<Vec<(String, String)>, Error> {
+        let range = keys::memberships_of(self.home, name);
+        let rows = self.store.scan(Column::State, range);
+        let groups = decoded(rows, usize::MAX, |key, bytes, value| {
+            let row: MembershipRow = value::decode(key.what(), bytes, value)?;
+            Ok(match key {
+                Key::Membership(_, _, group) => Some((group.to_owned(), row.name)),
+                _ => None,
+            })
+        });
+        Ok(groups?.into_iter().flatten().collect())
+    }
+
+    /// The items of a topic with their ids, the oldest first.
+    ///
+    /// # Errors
+    /// As [`Reader::applied`].
+    pub fn items(&self, name: &str, topic: &str) -> Result<Vec<(String, ItemRow)>, Error> {
+        let range = keys::items_of(self.home, name, topic);
+        let rows = self.store.scan(Column::State, range);
+        let items = decoded(rows, usize::MAX, |key, bytes, value| {
+            let item: ItemRow = value::decode(key.what(), bytes, value)?;
+            Ok(match key {
+                Key::Item(_, _, _, id) => Some((id.to_owned(), item)),
+                _ => None,
+            })
+        });
+        let mut items: Vec<_> = items?.into_iter().flatten().collect();
+        items.sort_unstable_by_key(|(_, item)| item.number);
+        Ok(items)
+    }
+}

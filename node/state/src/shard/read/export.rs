@@ -1,0 +1,324 @@
+//! Exports what a shard stores about a user, as JSON objects. Keys of devices are left out.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use roost_proto::accounts::Profile;
+use roost_proto::admin::ExportedRow;
+use roost_proto::peer::{ExportUser, UserExport};
+use roost_proto::storage::{
+    AccountRow, Device, Entry, ItemRow, Lookups, Media, MembershipRow, ReadMarkRow, ReceiptRow,
+    User,
+};
+use roost_proto::v1::{Contact, Kind, Range, Receipt};
+use serde_json::{Value, json};
+
+use super::{Reader, UserRow};
+use crate::storage::keys::Key;
+use crate::storage::{self, Column, value};
+
+/// Rows in one page.
+const PAGE_ROWS_MAX: usize = 500;
+/// Bytes of JSON in one page. A larger row is a page of its own.
+const PAGE_BYTES_MAX: usize = 1 << 20;
+
+/// A page of what the shard stores about a user. Empty if there is no such account.
+pub fn export(reader: &Reader<'_>, request: &ExportUser) -> Result<UserExport, storage::Error> {
+    page(reader, &request.user, &request.from)
+}
+
+fn page(reader: &Reader<'_>, name: &str, from: &[u8]) -> Result<UserExport, storage::Error> {
+    let mut page = UserExport::default();
+    let Some(user) = reader.user(name)?.filter(|user| !user.removed) else {
+        return Ok(page);
+    };
+    let mut bytes = 0;
+    for row in reader.rows_of_user(name, from) {
+        let row = row?;
+        let exported = exported(name, &user, &row)?;
+        bytes += exported.iter().map(|row| row.json.len()).sum::<usize>();
+        let rows = page.rows.len() + exported.len();
+        if !page.rows.is_empty() && (rows > PAGE_ROWS_MAX || bytes > PAGE_BYTES_MAX) {
+            page.next = row.position;
+            break;
+        }
+        page.rows.extend(exported);
+    }
+    Ok(page)
+}
+
+/// What one stored row says about the user. Empty for rows that only help to find others.
+fn exported(name: &str, user: &User, row: &UserRow) -> Result<Vec<ExportedRow>, storage::Error> {
+    let key = Key::decode(Column::State, &row.key)?;
+    let what = key.what();
+    let value = row.value.clone();
+    Ok(match key {
+        Key::User(..) => {
+            let devices = user
+                .devices
+                .iter()
+                .map(|device| ("device", of_device(device)));
+            let rows = std::iter::once(("account", of_account(name, user))).chain(devices);
+            rows.map(|(kind, json)| exported_row(kind, &json)).collect()
+        }
+        Key::Entry(_, _, seq) if seq > user.done_seq => {
+            let entry = value::decode(what, &row.key, value)?;
+            vec![exported_row("message", &of_entry(seq, entry))]
+        }
+        Key::ReadMark(_, _, sender) => {
+            let mark: ReadMarkRow = value::decode(what, &row.key, value)?;
+            // The shard itself does not know the sender's name here.
+            let sender = u128::from_be_bytes(sender.0);
+            let json =
+                json!({ "sender_hash": format!("{sender:032x}"), "up_to_seq": mark.up_to_seq });
+            vec![exported_row("read_mark", &json)]
+        }
+        Key::Receipt(..) => {
+            let row: ReceiptRow = value::decode(what, &row.key, value)?;
+            let json = of_receipt(&row.receipt.unwrap_or_default(), row.written_ms);
+            vec![exported_row("receipt", &json)]
+        }
+        Key::AccountRow(..) => {
+            let row: AccountRow = value::decode(what, &row.key, value)?;
+            let targets = row.push_targets.iter().map(|target| {
+                json!({ "device": target.device, "service": target.service().as_str_name() })
+            });
+            let json = json!({
+                "has_registration_lock": !row.lock_hash.is_empty(),
+                "push_targets": targets.collect::<Vec<_>>(),
+            });
+            vec![exported_row("settings", &json)]
+        }
+        Key::Lookups(..) => {
+            let row: Lookups = value::decode(what, &row.key, value)?;
+            // The shard has only hashes of these users.
+            let json = json!({ "users": row.peers.len() });
+            vec![exported_row("lookups", &json)]
+        }
+        Key::Block(_, _, blocked) => {
+            vec![exported_row("blocked_user", &json!({ "user": blocked }))]
+        }
+        Key::Contact(_, _, user) => {
+            let contact: Contact = value::decode(what, &row.key, value)?;
+            vec![exported_row("contact", &of_contact(user, &contact))]
+        }
+        Key::Profile(..) => {
+            let profile: Profile = value::decode(what, &row.key, value)?;
+            let json = json!({
+                "name": profile.name,
+                "picture_type": profile.picture_type,
+                "picture_base64": STANDARD.encode(&profile.picture),
+                "for_contacts": profile.for_contacts,
+                "is_unlisted": profile.is_unlisted,
+            });
+            vec![exported_row("profile", &json)]
+        }
+        Key::Item(_, _, topic, id) => {
+            let item: ItemRow = value::decode(what, &row.key, value)?;
+            let json = json!({ "topic": topic, "item": id, "payload": item.payload });
+            vec![exported_row("published", &json)]
+        }
+        Key::Membership(_, _, group) => {
+            let row: MembershipRow = value::decode(what, &row.key, value)?;
+            let json = json!({ "group": group, "name": row.name });
+            vec![exported_row("group", &json)]
+        }
+        Key::Media(_, _, id) => {
+            let media: Media = value::decode(what, &row.key, value)?;
+            let json = json!({ "id": id, "type": media.r#type, "size": media.size, "reader": media.reader });
+            vec![exported_row("file", &json)]
+        }
+        Key::FormerDevice(_, _, device) => {
+            vec![exported_row(
+                "former_device",
+                &json!({ "device": device.0 }),
+            )]
+        }
+        _ => Vec::new(),
+    })
+}
+
+fn exported_row(kind: &str, json: &Value) -> ExportedRow {
+    ExportedRow {
+        kind: kind.to_owned(),
+        json: json.to_string(),
+    }
+}
+
+fn of_account(name: &str, user: &User) -> Value {
+    json!({
+        "user": name,
+        "incarnation": user.incarnation,
+        "queued_entries": user.entries,
+        "queued_bytes": user.bytes,
+        "suspended": user.suspended,
+    })
+}
+
+fn of_device(device: &Device) -> Value {
+    json!({
+        "device": device.device,
+        "name": device.name,
+        "cursor_seq": device.cursor_seq,
+        "receipt_revision": device.receipt_revision,
+        "seen_day": device.seen_day,
+        "has_password": device.has_password,
+    })
+}
+
+fn of_contact(user: &str, contact: &Contact) -> Value {
+    json!({
+        "user": user,
+        "name": contact.name,
+        "groups": contact.groups,
+        "sees": contact.sees,
+        "is_seen": contact.is_seen,
+        "asks": contact.asks,
+        "is_asked": contact.is_asked,
+        "is_listed": contact.is_listed,
+    })
+}
+
+fn of_entry(seq: u64, entry: Entry) -> Value {
+    let envelope = entry.envelope.unwrap_or_default();
+    let mut fields = json!({
+        "seq": seq,
+        "id": envelope.id,
+        "from": envelope.from,
+        "device": envelope.device,
+        "sent_at_ms": envelope.sent_at_ms,
+        "accepted_ms": entry.accepted_ms,
+        "expires_ms": entry.expires_ms,
+    });
+    if !envelope.to.is_empty() {
+        fields["to"] = envelope.to.clone().into();
+    }
+    let text = match envelope.kind() {
+        Kind::Text | Kind::Unspecified => std::str::from_utf8(&envelope.body).ok(),
+        Kind::Data | Kind::Notice | Kind::Stanza | Kind::File => None,
+    };
+    match text {
+        Some(text) => fields["body"] = text.into(),
+        None => fields["body_base64"] = STANDARD.encode(&envelope.body).into(),
+    }
+    fields
+}
+
+fn of_receipt(receipt: &Receipt, written_ms: u64) -> Value {
+    let pairs = |ranges: &[Range]| -> Vec<Value> {
+        let pairs = ranges.iter().map(|range| json!([range.first, range.last]));
+        pairs.collect()
+    };
+    json!({
+        "status": receipt.status().as_str_name(),
+        "peer": receipt.peer,
+        "incarnation": receipt.incarnation,
+        "up_to_seq": receipt.up_to_seq,
+        "exactly": pairs(&receipt.exactly),
+        "written_ms": written_ms,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use prost::Message as _;
+    use roost_base::auth::ClusterSecret;
+    use roost_base::types::{ReplicaId, UserHash};
+    use roost_proto::storage::{Batch, Command, Limits, command};
+
+    use super::*;
+    use crate::shard::{Machine as _, Txn, UserShard};
+    use crate::storage::keys::Home;
+    use crate::storage::memory::MemoryStore;
+    use crate::storage::{Batch as Writes, Store as _};
+    use crate::testing::{NOON_MS, SHARD, add, limits, messages};
+
+    const HOME: Home = Home {
+        replica: ReplicaId(1),
+        generation: 1,
+    };
+
+    /// The state after these commands, with one read mark of Bob.
+    fn store(commands: Vec<command::Command>) -> MemoryStore {
+        let store = MemoryStore::new();
+        let machine = UserShard {
+            shard: SHARD,
+            shards: 1,
+            secret: ClusterSecret::default(),
+        };
+        let batch = Batch {
+            time_ms: NOON_MS,
+            limits: Some(Limits {
+                queue_entries_max: 10_000,
+                sender_ids_max: 10_000,
+                ..limits()
+            }),
+            commands: commands
+                .into_iter()
+                .map(|command| Command {
+                    command: Some(command),
+                })
+                .collect(),
+            ..Batch::default()
+        };
+        let mut txn = Txn::new(&store, HOME);
+        machine.apply(&mut txn, &batch).unwrap();
+        let mark = Key::ReadMark(HOME, "bob", UserHash([0xab; 16]));
+        txn.put_row(&mark, &ReadMarkRow { up_to_seq: 3 });
+        store.write(Writes(txn.into_ops())).unwrap();
+        store
+    }
+
+    /// All pages, and the rows of all pages as (kind, JSON).
+    fn export(store: &MemoryStore, name: &str) -> (Vec<UserExport>, Vec<(String, Value)>) {
+        let reader = Reader::new(store, HOME);
+        let mut pages = vec![page(&reader, name, b"").unwrap()];
+        while let Some(last) = pages.last().filter(|last| !last.next.is_empty()) {
+            pages.push(page(&reader, name, &last.next).unwrap());
+        }
+        let rows = pages.iter().flat_map(|page| &page.rows);
+        let rows = rows.map(|row| (row.kind.clone(), serde_json::from_str(&row.json).unwrap()));
+        let rows = rows.collect();
+        (pages, rows)
+    }
+
+    #[test]
+    fn an_export_has_everything_but_keys() {
+        let store = store(vec![add("bob"), add("bobby"), messages("bob", 1..=2)]);
+        let (_, rows) = export(&store, "bob");
+        let kinds: Vec<&str> = rows.iter().map(|(kind, _)| kind.as_str()).collect();
+        assert_eq!(
+            kinds,
+            ["account", "device", "message", "message", "read_mark"]
+        );
+        let (_, message) = &rows[2];
+        assert_eq!(
+            (&message["from"], &message["seq"]),
+            (&json!("alice"), &json!(1))
+        );
+        assert_eq!(message["body_base64"], STANDARD.encode("ten bytes!"));
+        assert_eq!(rows[4].1["sender_hash"], "ab".repeat(16));
+        assert!(rows[1].1.get("key_hash").is_none());
+        assert_eq!(export(&store, "carol").1, []);
+    }
+
+    /// Goal: pages are bounded, and together they have each row once. Method: more messages than two pages hold.
+    #[test]
+    fn pages_continue_where_the_last_one_ended() {
+        let count = 2 * PAGE_ROWS_MAX as u64;
+        let sent = (1..=count).step_by(100);
+        let sent = sent.map(|first| messages("bob", first..=first + 99));
+        let store = store(std::iter::once(add("bob")).chain(sent).collect());
+        let (pages, rows) = export(&store, "bob");
+        assert_eq!(pages.len(), 3);
+        assert!(pages.iter().all(|page| page.rows.len() <= PAGE_ROWS_MAX));
+        assert!(
+            pages
+                .iter()
+                .all(|page| page.encoded_len() < 2 * PAGE_BYTES_MAX)
+        );
+        let seqs = rows.iter().filter_map(|(_, row)| row["seq"].as_u64());
+        assert!(seqs.eq(1..=count));
+    }
+}

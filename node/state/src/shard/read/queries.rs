@@ -1,0 +1,520 @@
+//! Answers to the questions of users, as far as the rows of their shard suffice. Who may see what is decided here.
+
+use std::collections::BTreeSet;
+
+use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use roost_base::auth::ClusterSecret;
+use roost_base::types::{Invalid, UserId};
+use roost_proto::accounts::{Group, GroupList, GroupTicks, Profile};
+use roost_proto::peer::{
+    AccountState, DeviceSummary, FindUsers, FoundUsers, ListUsers, LookupState, ProfileSummary,
+    Published, PublishedItem, PublishedTopic, ReadGroup, ReadGroupTicks, ReadLookups, ReadMedia,
+    ReadProfile, ReadPublished, SignalRequest, UserList, UserSummary,
+};
+use roost_proto::storage::{Access, Media, MemberRow};
+use roost_proto::v1::{Cursor, signal};
+
+use super::Reader;
+use crate::shard::groups::group_receipts;
+use crate::shard::{TOPIC_DEFAULT, lookup_hash, lookup_wait_ms, shown_member};
+use crate::storage;
+
+/// Users in one page of a listing.
+const LIST_USERS_MAX: usize = 500;
+
+/// Maximum number of peers in a lookup for which [`Reader::has_heard_from`] is checked, which takes
+/// three reads each. In a larger lookup they are charged like strangers.
+const RELATED_PEERS_MAX: usize = 100;
+
+/// Why a question has no answer.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The question names something that cannot exist.
+    #[error(transparent)]
+    Invalid(#[from] Invalid),
+    /// The rows cannot be read.
+    #[error(transparent)]
+    Store(#[from] storage::Error),
+}
+
+/// A user's devices and settings.
+pub fn account(reader: &Reader<'_>, user: &str) -> Result<AccountState, Error> {
+    let user = UserId::parse(user)?;
+    let row = reader.user(user.as_str())?;
+    let Some(row) = row.filter(|row| !row.removed && !row.is_group) else {
+        return Ok(AccountState::default());
+    };
+    let account = reader.account(user.as_str())?;
+    Ok(AccountState {
+        exists: true,
+        service: account.service,
+        devices: row.devices,
+        has_registration_lock: !account.lock_hash.is_empty(),
+        blocked: reader.blocked(user.as_str())?,
+        suspended: row.suspended,
+    })
+}
+
+/// Returns a user's lookup budget, and the peers whose lookup would be charged.
+pub fn lookups(
+    reader: &Reader<'_>,
+    secret: &ClusterSecret,
+    request: ReadLookups,
+    now_ms: u64,
+) -> Result<LookupState, storage::Error> {
+    let user = &request.user;
+    let mut state = LookupState {
+        wait_ms: lookup_wait_ms(&reader.account(user)?, now_ms),
+        unknown: Vec::new(),
+    };
+    if request.only_if_spent && state.wait_ms == 0 {
+        return Ok(state);
+    }
+    let paid: BTreeSet<u64> = reader.lookups(user)?.into_iter().collect();
+    let is_small = request.peers.len() <= RELATED_PEERS_MAX;
+    for peer in request.peers {
+        let is_known = peer == *user
+            || paid.contains(&lookup_hash(secret, user, &peer))
+            || is_small && reader.has_heard_from(secret, user, &peer)?;
+        if !is_known {
+            state.unknown.push(peer);
+        }
+    }
+    Ok(state)
+}
+
+/// A page of the shard's accounts.
+pub fn users(reader: &Reader<'_>, request: &ListUsers) -> Result<UserList, Error> {
+    let limit = (request.limit as usize).clamp(1, LIST_USERS_MAX);
+    let after = UserId::parse(&request.after).ok();
+    let page = reader.list_users(after.as_ref(), limit)?;
+    let more = page.len() == limit;
+    let last = page
+        .last()
+        .map(|(user, _)| user.to_string())
+        .unwrap_or_default();
+    let users = page
+        .into_iter()
+        .filter(|(_, row)| !row.removed && !row.is_group)
+        .map(|(user, row)| UserSummary {
+            user: user.to_string(),
+            entries: row.entries,
+            bytes: row.bytes,
+            devices: row
+                .devices
+                .iter()
+                .map(|device| DeviceSummary {
+                    device: device.device,
+                    name: device.name.clone(),
+                    cursor: Some(Cursor {
+                        incarnation: row.incarnation,
+                        seq: device.cursor_seq,
+                    }),
+                })
+                .collect(),
+        })
+        .collect();
+    Ok(UserList { users, more, last })
+}
+
+/// A file that a user sends.
+pub fn media(reader: &Reader<'_>, request: &ReadMedia) -> Result<Option<Media>, Error> {
+    let user = UserId::parse(&request.user)?;
+    if request.id.contains('\0') {
+        return Ok(None);
+    }
+    Ok(reader.media(user.as_str(), &request.id)?)
+}
+
+/// What a user shows to another one; empty if there is no such user, so that nobody learns who has an account.
+pub fn profile(reader: &Reader<'_>, request: &ReadProfile) -> Result<Profile, Error> {
+    let (user, by) = (UserId::parse(&request.user)?, UserId::parse(&request.by)?);
+    Ok(shown_profile(reader, &user, &by)?)
+}
+
+/// Those of these users that have an account, and do not hide it from `by`.
+pub fn found_users(reader: &Reader<'_>, request: FindUsers) -> Result<FoundUsers, Error> {
+    let mut users = Vec::new();
+    for user in request.users {
+        if is_listed(reader, &user, &request.by)? {
+            users.push(user);
+        }
+    }
+    Ok(FoundUsers { users })
+}
+
+/// What a user has published, as far as the reader may see it.
+pub fn published(reader: &Reader<'_>, request: &ReadPublished) -> Result<Published, Error> {
+    let (user, by) = (UserId::parse(&request.user)?, UserId::parse(&request.by)?);
+    let mut published = Published::default();
+    let Some(known) = reader.contact(user.as_str(), by.as_str())? else {
+        return Ok(published);
+    };
+    if request.with_profile {
+        published.profile = Some(summary(shown_profile(reader, &user, &by)?));
+    }
+    let lists = request.topics.is_empty();
+    let names = if lists {
+        reader.topics(user.as_str())?
+    } else {
+        request.topics.clone()
+    };
+    for name in names {
+        let Some(row) = reader.topic(user.as_str(), &name)? else {
+            continue;
+        };
+        let options = row.options.unwrap_or(TOPIC_DEFAULT);
+        let may_read = match options.access() {
+            Access::Everybody => true,
+            Access::Contacts => user == by || known.is_seen,
+            Access::Owner | Access::Unspecified => user == by,
+        };
+        if !may_read {
+            continue;
+        }
+        let mut items = if lists {
+            Vec::new()
+        } else {
+            reader.items(user.as_str(), &name)?
+        };
+        items.retain(|(id, _)| request.items.is_empty() || request.items.contains(id));
+        if request.items_max > 0 {
+            let surplus = items.len().saturating_sub(request.items_max as usize);
+            items.drain(..surplus);
+        }
+        let items = items.into_iter().map(|(id, item)| PublishedItem {
+            id,
+            payload: item.payload,
+        });
+        published.topics.push(PublishedTopic {
+            name,
+            options: Some(options),
+            items: items.collect(),
+        });
+    }
+    Ok(published)
+}
+
+/// A group with its members; empty for a user who is not a member.
+pub fn group(reader: &Reader<'_>, request: &ReadGroup) -> Result<Group, Error> {
+    let (group, by) = (UserId::parse(&request.group)?, &request.by);
+    let (row, members) = reader.group(group.as_str())?;
+    let members: Vec<_> = members.iter().map(|(_, row)| shown_member(row)).collect();
+    if !by.is_empty() && !members.iter().any(|member| member.user == *by) {
+        return Ok(Group::default());
+    }
+    let user = reader.user(group.as_str())?;
+    Ok(Group {
+        group: request.group.clone(),
+        name: row.name,
+        only_admins_post: row.only_admins_post,
+        members,
+        picture_id: summary(reader.profile(group.as_str())?).picture_id,
+        newest_seq: user.map_or(0, |user| user.next_seq - 1),
+    })
+}
+
+/// Which members have a message of a group; empty for all but its sender.
+pub fn ticks(reader: &Reader<'_>, request: &ReadGroupTicks) -> Result<GroupTicks, Error> {
+    let (group, by) = (UserId::parse(&request.group)?, UserId::parse(&request.by)?);
+    let ticks = reader.group_ticks(group.as_str(), request.seq)?;
+    let (_, members) = reader.group(group.as_str())?;
+    let Some(ticks) = ticks else {
+        return Ok(GroupTicks::default());
+    };
+    let is_sender =
+        |(number, member): &(u64, MemberRow)| *number == ticks.sender && member.user == by.as_str();
+    if !members.iter().any(is_sender) {
+        return Ok(GroupTicks::default());
+    }
+    let named = |set: &[u8]| {
+        // A new member may have taken the place of a former one.
+        let members = members.iter().filter(|(number, member)| {
+            member.since < request.seq && group_receipts::is_in(set, *number)
+        });
+        members.map(|(_, member)| member.user.clone()).collect()
+    };
+    Ok(GroupTicks {
+        recipients: group_receipts::count(&ticks.recipients),
+        delivered: group_receipts::count(&ticks.delivered),
+        read: group_receipts::count(&ticks.read),
+        delivered_to: named(&ticks.delivered),
+        read_by: named(&ticks.read),
+    })
+}
+
+/// The groups that a user belongs to, without their members.
+pub fn groups(reader: &Reader<'_>, user: &str) -> Result<GroupList, Error> {
+    let groups = reader.memberships(UserId::parse(user)?.as_str())?;
+    let groups = groups.into_iter().map(|(group, name)| Group {
+        group,
+        name,
+        ..Group::default()
+    });
+    Ok(GroupList {
+        groups: groups.collect(),
+    })
+}
+
+fn is_listed(reader: &Reader<'_>, user: &str, by: &str) -> Result<bool, storage::Error> {
+    let row = reader.user(user)?;
+    let exists = row.is_some_and(|row| !row.removed && !row.devices.is_empty());
+    Ok(exists && !reader.profile(user)?.is_unlisted && reader.contact(user, by)?.is_some())
+}
+
+fn shown_profile(
+    reader: &Reader<'_>,
+    user: &UserId,
+    by: &UserId,
+) -> Result<Profile, storage::Error> {
+    let profile = reader.profile(user.as_str())?;
+    if user == by {
+        return Ok(profile);
+    }
+    if UserId::is_group(user.as_str()) {
+        let (row, members) = reader.group(user.as_str())?;
+        let mut members = members.iter().map(|(_, member)| &member.user);
+        return Ok(if members.any(|member| member == by.as_str()) {
+            Profile {
+                name: row.name,
+                ..profile
+            }
+        } else {
+            Profile::default()
+        });
+    }
+    let Some(known) = reader.contact(user.as_str(), by.as_str())? else {
+        return Ok(Profile::default());
+    };
+    let shown = if known.is_listed || !profile.for_contacts {
+        profile
+    } else {
+        Profile::default()
+    };
+    Ok(Profile {
+        seen_ms: if known.is_seen {
+            reader.account(user.as_str())?.seen_ms
+        } else {
+            0
+        },
+        ..shown
+    })
+}
+
+fn summary(profile: Profile) -> ProfileSummary {
+    ProfileSummary {
+        picture_id: if profile.picture.is_empty() {
+            String::new()
+        } else {
+            picture_id(&profile.picture)
+        },
+        picture_bytes: u32::try_from(profile.picture.len()).unwrap_or(u32::MAX),
+        name: profile.name,
+        picture_type: profile.picture_type,
+        seen_ms: profile.seen_ms,
+    }
+}
+
+/// The id by which clients know a picture (XEP-0084, section 4.1).
+fn picture_id(picture: &[u8]) -> String {
+    let hash = digest(&SHA1_FOR_LEGACY_USE_ONLY, picture);
+    let bytes = hash.as_ref().iter();
+    bytes.map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// What reaches the recipient of a signal. Nothing comes from blocked users, presences and news only from people whom the recipient
+/// wants to see. A query would tell whether the recipient is online, so it comes only from people who may see that.
+pub fn allowed(
+    reader: &Reader<'_>,
+    to: &UserId,
+    from: &UserId,
+    mut request: SignalRequest,
+) -> Result<Option<SignalRequest>, storage::Error> {
+    let Some(known) = reader.contact(to.as_str(), from.as_str())? else {
+        return Ok(None);
+    };
+    let is_own = to == from;
+    request.asks &= is_own || known.is_seen;
+    if let Some(signal) = &mut request.signal {
+        signal.signal = signal.signal.take().filter(|said| match said {
+            signal::Signal::Typing(_) => true,
+            signal::Signal::Presence(_) | signal::Signal::News(_) => is_own || known.sees,
+            signal::Signal::Query(query) => {
+                is_own || known.is_seen || query.is_answer && known.sees
+            }
+        });
+    }
+    let says = request
+        .signal
+        .as_ref()
+        .is_some_and(|said| said.signal.is_some());
+    Ok((says || request.asks).then_some(request))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use roost_proto::storage::command::Command;
+    use roost_proto::storage::outbox_item::Content;
+    use roost_proto::storage::{
+        Inbound, InboundItem, OutboxItem, Publish, SetBlocked, SetProfile, Subscribe,
+        SubscriptionStep, TopicOptions,
+    };
+    use roost_proto::v1::{Presence, Signal, Subscription};
+
+    use super::*;
+    use crate::testing::add;
+    use crate::testing::harness::Shard;
+
+    fn signal(signal: signal::Signal) -> SignalRequest {
+        SignalRequest {
+            signal: Some(Signal {
+                to: "bob".to_owned(),
+                from: "ann".to_owned(),
+                signal: Some(signal),
+                ..Signal::default()
+            }),
+            asks: true,
+        }
+    }
+
+    /// Whether Bob gets a signal of Ann, and whether it asks him.
+    fn passes(shard: &Shard, request: SignalRequest) -> (bool, bool) {
+        let (ann, bob) = (UserId::parse("ann").unwrap(), UserId::parse("bob").unwrap());
+        let allowed = allowed(&shard.read(), &bob, &ann, request).unwrap();
+        let allowed = allowed.unwrap_or_default();
+        let says = allowed.signal.and_then(|signal| signal.signal).is_some();
+        (says, allowed.asks)
+    }
+
+    /// Goal: nobody learns that Bob is online, or bothers him, against his will.
+    #[test]
+    fn a_signal_needs_the_recipients_consent() {
+        let mut shard = Shard::empty();
+        shard.apply(vec![add("bob")]);
+        let typing = || signal(signal::Signal::Typing(true));
+        let presence = || signal(signal::Signal::Presence(Presence::default()));
+        assert_eq!(passes(&shard, typing()), (true, false));
+        assert_eq!(passes(&shard, presence()), (false, false));
+
+        let says = |step: Subscription| {
+            Command::Subscribe(Subscribe {
+                user: "bob".to_owned(),
+                by_device: 1,
+                peer: "ann".to_owned(),
+                step: step.into(),
+            })
+        };
+        shard.apply(vec![says(Subscription::Subscribe)]);
+        assert_eq!(passes(&shard, presence()), (false, false), "not answered");
+        let heard = |step: Subscription| {
+            let item = OutboxItem {
+                to: "bob".to_owned(),
+                content: Some(Content::Subscription(SubscriptionStep {
+                    from: "ann".to_owned(),
+                    step: step.into(),
+                })),
+            };
+            InboundItem {
+                number: i32::from(step) as u64,
+                item: Some(item),
+            }
+        };
+        let inbound = Command::Inbound(Inbound {
+            items: vec![
+                heard(Subscription::Subscribe),
+                heard(Subscription::Subscribed),
+            ],
+            ..Inbound::default()
+        });
+        shard.apply(vec![inbound, says(Subscription::Subscribed)]);
+        assert_eq!(passes(&shard, presence()), (true, true));
+
+        let block = SetBlocked {
+            user: "bob".to_owned(),
+            by_device: 1,
+            peer: "ann".to_owned(),
+            blocked: true,
+        };
+        shard.apply(vec![Command::SetBlocked(block)]);
+        assert_eq!(passes(&shard, typing()), (false, false));
+    }
+
+    /// Goal: everybody reads only what he may.
+    #[test]
+    fn a_topic_is_for_those_whom_it_names() {
+        let mut shard = Shard::empty();
+        shard.apply(vec![add("bob")]);
+        for (topic, access) in [
+            ("keys", Access::Everybody),
+            ("mood", Access::Contacts),
+            ("rooms", Access::Owner),
+        ] {
+            let publish = |item: &str| {
+                Command::Publish(Publish {
+                    user: "bob".to_owned(),
+                    by_device: 1,
+                    topic: topic.to_owned(),
+                    item: item.to_owned(),
+                    payload: format!("<{item}/>"),
+                    options: Some(TopicOptions {
+                        access: access.into(),
+                        items_max: 9,
+                        is_quiet: false,
+                    }),
+                })
+            };
+            shard.apply(vec![publish("b"), publish("a")]);
+        }
+        let [ann, bob] = ["ann", "bob"].map(|user| UserId::parse(user).unwrap());
+        let read = |by: &UserId, wanted: &ReadPublished| {
+            let wanted = ReadPublished {
+                user: bob.to_string(),
+                by: by.to_string(),
+                ..wanted.clone()
+            };
+            published(&shard.read(), &wanted).unwrap().topics
+        };
+        let names = |by| {
+            let topics = read(by, &ReadPublished::default());
+            assert!(topics.iter().all(|topic| topic.items.is_empty()));
+            topics
+                .into_iter()
+                .map(|topic| topic.name)
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(names(&ann), ["keys"]);
+        assert_eq!(names(&bob), ["keys", "mood", "rooms"]);
+        let last = ReadPublished {
+            topics: vec!["rooms".to_owned(), "none".to_owned(), "keys".to_owned()],
+            items_max: 1,
+            ..ReadPublished::default()
+        };
+        let keys = read(&ann, &last);
+        assert!(matches!(&keys[..], [keys] if keys.name == "keys"
+            && matches!(&keys.items[..], [item] if item.id == "a" && item.payload == "<a/>")));
+        assert_eq!(read(&bob, &last).len(), 2);
+    }
+
+    #[test]
+    fn a_profile_may_be_for_contacts_only() {
+        let mut shard = Shard::empty();
+        shard.apply(vec![add("bob")]);
+        let [ann, bob] = ["ann", "bob"].map(|user| UserId::parse(user).unwrap());
+        for (for_contacts, seen) in [(false, "Bob"), (true, "")] {
+            let set = SetProfile {
+                user: "bob".to_owned(),
+                by_device: 1,
+                profile: Some(Profile {
+                    name: "Bob".to_owned(),
+                    for_contacts,
+                    ..Profile::default()
+                }),
+            };
+            shard.apply(vec![Command::SetProfile(set)]);
+            let name = |by| shown_profile(&shard.read(), &bob, by).unwrap().name;
+            assert_eq!((&*name(&ann), &*name(&bob)), (seen, "Bob"));
+        }
+    }
+}

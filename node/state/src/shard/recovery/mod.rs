@@ -1,0 +1,5 @@
+//! Continuing from an older state after a recovery or a restore.
+
+pub(crate) mod reconcile;
+pub(crate) mod renumber;
+pub(crate) mod seq_gaps;

@@ -1,0 +1,233 @@
+//! Restores agreement between shards after a recovery or a restore.
+//!
+//! A recovered shard has forgotten its last changes, and the outbox rows that it had received. A
+//! restored cluster has states that were frozen some milliseconds apart. These are all facts that
+//! two shards hold:
+//!
+//! | fact | held as | repair |
+//! |---|---|---|
+//! | membership, group name | `MemberRow`, `GroupRow`; `MembershipRow` | A join that the member's shard has lost is repeated. Any other membership that only one side has ends, so a removal is never undone. |
+//! | presence subscription | `Contact` of both users | A subscription that only one side has ends. An open request is repeated. |
+//! | outbox position | `OutboxHead`; `InboundMark` | The source skips numbers ([`renumber`](super::renumber)). |
+//! | status of a message | the recipient's queue; the sender's receipts | Lost seqs count as expired, and devices ask again ([`lost`](super::seq_gaps)). |
+//! | recipients of a group message | `GroupTicks`; the members' queues | None. If an entry or a receipt is lost, the message keeps one tick. |
+//! | file of a message | `Media`; the recipient's entry | None. The download fails, or the file stays until it expires. |
+//!
+//! For the first two, a job scans the shard's users and sends its half of each fact through the
+//! outbox. The shard that went back does so for all shards, and every other shard for that one.
+
+use roost_base::types::ShardId;
+use roost_proto::storage::outbox_item::Content;
+use roost_proto::storage::{
+    Applied, GroupAnswer, Job, JobId, OutboxItem, Reconciliation, User, job,
+};
+use roost_proto::v1::Contact;
+
+use super::seq_gaps::Leap;
+use crate::shard::engine::apply_context::Step;
+use crate::shard::engine::txn::Txn;
+use crate::shard::engine::{outbox, timers};
+use crate::shard::groups::members::Roster;
+use crate::shard::groups::{management, memberships};
+use crate::storage::keys::{self, Key};
+use crate::storage::{Column, Error, value};
+
+/// One job stops after the user with whom it has read this many rows.
+const STEP_ROWS: usize = 512;
+
+/// The scan pauses while this many rows wait for a shard, so that it leaves room for messages.
+const BACKLOG_ROWS_MAX: u64 = 4096;
+
+/// Length of such a pause.
+const PAUSE_MS: u64 = 1_000;
+
+/// Schedules the comparison with all shards, in a state that is not served yet. The caller stores
+/// `sums`.
+pub(crate) fn start_after_leap(txn: &mut Txn<'_>, sums: &mut Applied, leap: Leap) {
+    let key = |id: JobId, txn: &Txn<'_>| Key::Job(txn.home(), id.due_ms, id.number);
+    if let Some(unfinished) = sums.reconciliation {
+        txn.delete_row(&key(unfinished, txn));
+    }
+    let id = JobId {
+        due_ms: sums.time_ms,
+        number: sums.next_job,
+    };
+    let scan = Reconciliation {
+        must_notify: leap.is_recovery,
+        ..Reconciliation::default()
+    };
+    let job = Job {
+        failures: 0,
+        job: Some(job::Job::Reconcile(scan)),
+    };
+    txn.put_row(&key(id, txn), &job);
+    sums.next_job += 1;
+    sums.reconciliation = Some(id);
+}
+
+/// Schedules the comparison with a recovered shard. A running scan starts again and includes it.
+/// Returns false if there is no such shard.
+pub(crate) fn start_with(step: &mut Step<'_, '_>, recovered: u32) -> Result<bool, Error> {
+    if recovered >= step.shards {
+        return Ok(false);
+    }
+    let mut scan = Reconciliation {
+        shards: vec![recovered],
+        ..Reconciliation::default()
+    };
+    if let Some(id) = step.sums.reconciliation {
+        if let Some(job::Job::Reconcile(running)) = timers::get(step, id)?.and_then(|it| it.job) {
+            let is_included = includes(&running, ShardId(recovered));
+            scan = running;
+            scan.after.clear();
+            scan.shards.extend((!is_included).then_some(recovered));
+        }
+        timers::remove(step, id);
+    }
+    schedule(step, step.now(), scan);
+    Ok(true)
+}
+
+/// Scans the next users. This is the work of the job `id`, which is deleted already.
+pub(crate) fn run(step: &mut Step<'_, '_>, id: JobId, scan: &Reconciliation) -> Result<(), Error> {
+    step.sums.reconciliation = None;
+    let mut scan = scan.clone();
+    if std::mem::take(&mut scan.must_notify) {
+        notify_other_shards(step)?;
+    }
+    step.txn.flush();
+    let mut rows = 0;
+    while rows < STEP_ROWS {
+        let Some((name, user)) = next_user(step, &scan.after)? else {
+            return Ok(());
+        };
+        let sent = if user.is_group {
+            check_group(step, &scan, &name, user)?
+        } else {
+            check_account(step, &scan, &name, &user)?
+        };
+        let Some(read) = sent else {
+            schedule(step, step.now().saturating_add(PAUSE_MS), scan);
+            return Ok(());
+        };
+        rows += 1 + read;
+        scan.after = name;
+    }
+    schedule(step, id.due_ms, scan);
+    Ok(())
+}
+
+fn schedule(step: &mut Step<'_, '_>, due_ms: u64, scan: Reconciliation) {
+    step.sums.reconciliation = Some(timers::add(step, due_ms, job::Job::Reconcile(scan)));
+}
+
+fn notify_other_shards(step: &mut Step<'_, '_>) -> Result<(), Error> {
+    let own = step.shard;
+    for shard in (0..step.shards).map(ShardId).filter(|shard| *shard != own) {
+        let item = OutboxItem {
+            to: String::new(),
+            content: Some(Content::Recovered(own.0)),
+        };
+        outbox::push(step, shard, item)?;
+    }
+    Ok(())
+}
+
+fn next_user(step: &Step<'_, '_>, after: &str) -> Result<Option<(String, User)>, Error> {
+    let after = Some(after).filter(|after| !after.is_empty());
+    for row in step.txn.scan(keys::users(step.home(), after)) {
+        let (key, bytes) = row?;
+        if let Key::User(_, name) = Key::decode(Column::State, &key)? {
+            return Ok(Some((name.to_owned(), value::decode("user", &key, bytes)?)));
+        }
+    }
+    Ok(None)
+}
+
+/// Sends a group's half of its memberships. Returns the number of rows read, or `None` if nothing
+/// was sent because of a backlog.
+fn check_group(
+    step: &mut Step<'_, '_>,
+    scan: &Reconciliation,
+    name: &str,
+    user: User,
+) -> Result<Option<usize>, Error> {
+    let group = Roster::load(step, name, user)?;
+    let mut members = group.recipients(|_| true);
+    members.retain(|member| includes(scan, step.shard_of(&member.user)));
+    if has_backlog(step, members.iter().map(|member| &member.user))? {
+        return Ok(None);
+    }
+    management::check_members(step, &group, &members)?;
+    Ok(Some(group.members.len()))
+}
+
+/// As [`check_group`], for an account's half of its memberships and subscriptions.
+fn check_account(
+    step: &mut Step<'_, '_>,
+    scan: &Reconciliation,
+    name: &str,
+    user: &User,
+) -> Result<Option<usize>, Error> {
+    if user.removed {
+        return Ok(Some(0));
+    }
+    let (mut groups, mut contacts) = (memberships::all(step, name)?, contacts(step, name)?);
+    let read = groups.len() + contacts.len();
+    groups.retain(|(group, _)| includes(scan, step.shard_of(group)));
+    contacts.retain(|it| it.sees || it.is_seen || it.asks || it.is_asked);
+    contacts.retain(|it| includes(scan, step.shard_of(&it.user)));
+    let peers = groups.iter().map(|(group, _)| group);
+    if has_backlog(step, peers.chain(contacts.iter().map(|it| &it.user)))? {
+        return Ok(None);
+    }
+    let claims = groups.into_iter().map(|(group, row)| {
+        let claim = GroupAnswer {
+            incarnation: row.incarnation,
+            joined: vec![memberships::recipient(name, &row)],
+            ..GroupAnswer::default()
+        };
+        (group, Content::GroupAnswer(claim))
+    });
+    let has_room = outbox::owe(step, claims.collect())?;
+    debug_assert!(has_room, "answers to groups always have room");
+    for mut contact in contacts {
+        let to = std::mem::replace(&mut contact.user, name.to_owned());
+        let (shard, content) = (step.shard_of(&to), Some(Content::ContactCheck(contact)));
+        outbox::push(step, shard, OutboxItem { to, content })?;
+    }
+    Ok(Some(read))
+}
+
+/// Returns a user's contacts without the names and groups that the user has given them.
+fn contacts(step: &Step<'_, '_>, name: &str) -> Result<Vec<Contact>, Error> {
+    let mut contacts = Vec::new();
+    for row in step.txn.scan(keys::contacts_of(step.home(), name)) {
+        let (key, bytes) = row?;
+        if let Key::Contact(_, _, peer) = Key::decode(Column::State, &key)? {
+            contacts.push(Contact {
+                user: peer.to_owned(),
+                name: String::new(),
+                groups: Vec::new(),
+                ..value::decode("contact", &key, bytes)?
+            });
+        }
+    }
+    Ok(contacts)
+}
+
+fn includes(scan: &Reconciliation, shard: ShardId) -> bool {
+    scan.shards.is_empty() || scan.shards.contains(&shard.0)
+}
+
+fn has_backlog<'a>(
+    step: &mut Step<'_, '_>,
+    users: impl Iterator<Item = &'a String>,
+) -> Result<bool, Error> {
+    for user in users {
+        if outbox::backlog(step, step.shard_of(user))? >= BACKLOG_ROWS_MAX {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

@@ -1,0 +1,225 @@
+//! The numbers that a recovery or a restore has skipped ([`renumber`](super::renumber)).
+//!
+//! A seq in `User.lost` was never assigned, or was assigned in a history that this shard no longer
+//! has. Code that counts messages by their seqs calls [`rank`] and [`at`], so that a skipped range
+//! counts as nothing.
+
+use roost_proto::storage::User;
+use roost_proto::v1::{Cursor, Range};
+
+/// Minimum distance of a [`Leap`]. No shard assigns this many numbers between its last surviving
+/// state and its loss.
+pub const AHEAD: u64 = 1 << 32;
+
+/// The place of a message that was dropped because the recipient has blocked the sender. It is
+/// beyond every real seq, so no receipt covers it, also after the sender is unblocked. JavaScript
+/// clients can still represent it exactly.
+pub const DROPPED_SEQ: u64 = (1 << 53) - 1;
+
+/// Maximum sum of all leaps of a shard, about 1,000 restores in a row. JavaScript clients represent
+/// seqs below 2^53 exactly, and device numbers must fit into 32 bits.
+pub const SKIPPED_MAX: u64 = 1 << 51;
+
+/// Minimum distance of a restore, beyond what the first recoveries of the old cluster skip.
+const RESTORE_DISTANCE_MIN: u64 = 1 << 36;
+
+/// Size of the interval from which a restore picks its distance.
+const RESTORE_DISTANCES: u64 = 1 << 42;
+
+/// Number of seqs at each end of a skipped range that belong to this queue's history. The first
+/// ones continue the entries before the range; a device that was further ahead receives those
+/// entries again. The last one is the cursor of a device that was told of the gap.
+const MARGIN_SEQS: u64 = 1 << 20;
+
+/// Maximum number of ranges per user. Beyond it, two adjacent ranges are merged, or the oldest is
+/// forgotten: a watermark then also covers the messages that were lost there.
+const RANGES_MAX: usize = 16;
+
+/// How far the numbers of a shard advance before it continues from an older state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Leap {
+    /// Count of skipped numbers; at least [`AHEAD`].
+    pub distance: u64,
+    /// Whether only this shard went back, so that the other shards must be notified.
+    pub is_recovery: bool,
+}
+
+impl Leap {
+    /// Returns the leap for a shard of which the cluster has recorded `earlier` recoveries. Each
+    /// leap is longer than the last, because the surviving replica may predate the last one.
+    #[must_use]
+    pub fn recovery(earlier: usize) -> Self {
+        Self {
+            distance: (earlier as u64 + 1) * AHEAD,
+            is_recovery: true,
+        }
+    }
+
+    /// Returns the leap for the restore with this random id.
+    ///
+    /// A restore cannot know which other restores have happened, so its distance is random. Two
+    /// restored clusters that each assign n seqs in a queue overlap with probability 2n / 2^42.
+    #[must_use]
+    pub fn restore(id: u64) -> Self {
+        Self {
+            distance: RESTORE_DISTANCE_MIN + id % RESTORE_DISTANCES,
+            is_recovery: false,
+        }
+    }
+
+    /// Returns the count of skipped device numbers, which have only 32 bits.
+    pub(crate) fn devices(self) -> u32 {
+        u32::try_from((1 << 16) + (self.distance >> 20)).unwrap_or(u32::MAX)
+    }
+}
+
+/// Advances the numbers of a user or a group.
+pub(crate) fn skip(user: &mut User, leap: Leap) {
+    let (first, last) = (user.next_seq, user.next_seq + leap.distance - 1);
+    let marks = [
+        &mut user.done_seq,
+        &mut user.trimmed_seq,
+        &mut user.delivered_seq,
+        &mut user.told_seq,
+    ];
+    // What is complete up to the end of the queue stays so.
+    for mark in marks.into_iter().filter(|mark| **mark == first - 1) {
+        *mark = last;
+    }
+    user.lost.push(Range { first, last });
+    if user.lost.len() > RANGES_MAX {
+        let mut pairs = user.lost.windows(2);
+        match pairs.position(|pair| pair[0].last + 1 == pair[1].first) {
+            Some(at) => user.lost[at].last = user.lost.remove(at + 1).last,
+            None => drop(user.lost.remove(0)),
+        }
+    }
+    user.next_seq = last + 1;
+    user.next_device = user.next_device.saturating_add(leap.devices());
+    // Of two gaps among the receipts only the later one is kept. Up to the earlier one, all receipts count as missing.
+    user.forgotten_revision = user.forgotten_revision.max(user.lost_revision);
+    user.next_revision += leap.distance;
+    user.lost_revision = user.next_revision - 1;
+}
+
+/// Returns whether `seq` was assigned after a leap that this queue did not make, for example in
+/// another restore of the same backup.
+///
+/// Such a seq does not tell where the two histories diverged, so it must not acknowledge anything.
+/// `lost` is `User.lost`, and `newest_seq` the last seq that the queue has assigned or skipped.
+#[must_use]
+pub fn is_foreign(lost: &[Range], newest_seq: u64, seq: u64) -> bool {
+    let is_inside =
+        |range: &Range| (range.first + MARGIN_SEQS..range.last - MARGIN_SEQS).contains(&seq);
+    seq >= newest_seq + AHEAD / 2 || lost.iter().any(is_inside)
+}
+
+/// Whether a place was lost: no message is there now, or will be.
+pub(crate) fn contains(user: &User, place: Cursor) -> bool {
+    let is_skipped = |range: &Range| (range.first..=range.last).contains(&place.seq);
+    if place.incarnation == user.incarnation {
+        let is_beyond = place.seq != DROPPED_SEQ && place.seq >= user.next_seq + AHEAD / 2;
+        is_beyond || user.lost.iter().any(is_skipped)
+    } else {
+        // The account had been created again after the state that is left.
+        place.incarnation > user.incarnation
+    }
+}
+
+/// How many of the seqs up to this one were not skipped.
+pub(crate) fn rank(user: &User, seq: u64) -> u64 {
+    let lost = user.lost.iter().filter(|range| range.first <= seq);
+    seq - lost
+        .map(|range| range.last.min(seq) - range.first + 1)
+        .sum::<u64>()
+}
+
+/// The seq of this rank.
+pub(crate) fn at(user: &User, rank: u64) -> u64 {
+    user.lost.iter().fold(rank, |seq, range| {
+        if seq >= range.first {
+            seq + (range.last - range.first + 1)
+        } else {
+            seq
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn user(next_seq: u64) -> User {
+        User {
+            incarnation: 1,
+            next_seq,
+            next_revision: 1,
+            next_device: 1,
+            ..User::default()
+        }
+    }
+
+    #[test]
+    fn skipped_seqs_have_no_rank() {
+        let mut user = user(4);
+        skip(&mut user, Leap::recovery(0));
+        let first = AHEAD + 4;
+        assert_eq!(user.next_seq, first);
+        user.next_seq += 2;
+        skip(&mut user, Leap::recovery(0));
+        let second = first + 2 + AHEAD;
+        let seqs = [1, 2, 3, first, first + 1, second, second + 1];
+        for (before, seq) in seqs.into_iter().enumerate() {
+            let count = before as u64 + 1;
+            assert_eq!((rank(&user, seq), at(&user, count)), (count, seq));
+        }
+        assert_eq!([4, first - 1].map(|seq| rank(&user, seq)), [3, 3]);
+    }
+
+    #[test]
+    fn surplus_ranges_are_merged_if_adjacent_and_otherwise_forgotten() {
+        let mut user = user(1);
+        (0..2 * RANGES_MAX).for_each(|_| skip(&mut user, Leap::recovery(0)));
+        assert_eq!(user.lost.len(), RANGES_MAX);
+        assert_eq!(rank(&user, user.next_seq), 1);
+        for _ in 0..2 * RANGES_MAX {
+            user.next_seq += 1;
+            skip(&mut user, Leap::recovery(0));
+        }
+        assert_eq!(user.lost.len(), RANGES_MAX);
+    }
+
+    #[test]
+    fn seqs_of_a_sibling_history_are_foreign_and_those_of_the_parent_are_not() {
+        let after = |next_seq, leap| {
+            let mut user = user(next_seq);
+            skip(&mut user, leap);
+            user
+        };
+        let leaps = [0, 1].map(Leap::recovery).into_iter();
+        let leaps = leaps.chain([7, u64::MAX].map(Leap::restore));
+        let histories: Vec<User> = leaps.map(|leap| after(11, leap)).collect();
+        for (at, own) in histories.iter().enumerate() {
+            let foreign = |seq| is_foreign(&own.lost, own.next_seq - 1, seq);
+            assert!(
+                ![0, 10, 11, 5_000, own.next_seq - 1]
+                    .into_iter()
+                    .any(foreign)
+            );
+            for sibling in histories[..at].iter().chain(&histories[at + 1..]) {
+                assert!(foreign(sibling.next_seq - 1) && foreign(sibling.next_seq + 9));
+            }
+        }
+    }
+
+    #[test]
+    fn a_place_of_a_later_account_is_lost() {
+        let mut user = user(3);
+        skip(&mut user, Leap::recovery(0));
+        let place = |incarnation, seq| Cursor { incarnation, seq };
+        let lost = [place(1, 3), place(1, AHEAD + 2), place(2, 1)];
+        let not_lost = [place(1, 2), place(1, AHEAD + 3), place(0, 3)];
+        assert!(lost.iter().all(|place| contains(&user, *place)));
+        assert!(!not_lost.iter().any(|place| contains(&user, *place)));
+    }
+}

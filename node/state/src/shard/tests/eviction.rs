@@ -1,0 +1,126 @@
+//! How much of a queue a sender may fill, and which entries are evicted when it is full.
+
+use roost_proto::storage::SendItem;
+use roost_proto::v1::{Code, Range, Status};
+
+use crate::testing::harness::*;
+
+/// A queue of 100 entries, and one more sender.
+fn small() -> Shard {
+    let mut shard = Shard::new();
+    shard.limits.queue_entries_max = 100;
+    shard.add("carol", "phone");
+    shard
+}
+
+/// Sends messages until one is refused. Returns the position of that message, and the reason.
+fn flood(shard: &mut Shard, from: &str, first: u64) -> (u64, Code) {
+    let sent = (first..first + 1000).map(|n| (n, shard.say(from, "bob", item(n))));
+    let mut refused = sent.filter_map(|(n, answer)| Some((n, answer.err()?)));
+    refused.next().unwrap()
+}
+
+/// Regression test: one sender filled a queue, and messages of all other senders were refused.
+#[test]
+fn a_sender_leaves_room_for_the_next() {
+    let mut shard = small();
+    let (refused, code) = flood(&mut shard, "alice", 1);
+    assert_eq!(code, Code::SenderQuota);
+    assert!((50..60).contains(&refused), "{refused}");
+    assert_eq!(shard.say("carol", "bob", item(1)), Ok(Status::Accepted));
+    // The refusal is final and has taken its position. When the recipient acknowledges entries, there is room for more.
+    assert_eq!(
+        shard.say("alice", "bob", item(refused)),
+        Err(Code::SenderQuota)
+    );
+    assert_eq!(shard.ack("bob", 1, refused), Ok((refused, false)));
+    assert_eq!(
+        shard.say("alice", "bob", item(refused + 1)),
+        Ok(Status::Accepted)
+    );
+}
+
+/// All devices of a sender have one share.
+#[test]
+fn more_devices_do_not_make_a_larger_share() {
+    let mut shard = small();
+    flood(&mut shard, "alice", 1);
+    let send = roost_proto::storage::Send {
+        from: "alice".into(),
+        device: 2,
+        to: "bob".into(),
+        items: vec![item(1)],
+        ..roost_proto::storage::Send::default()
+    };
+    assert_eq!(verdict(&shard.send(send)[0]), Err(Code::SenderQuota));
+}
+
+#[test]
+fn bytes_have_shares_too() {
+    let mut shard = small();
+    shard.limits.queue_bytes_max = 10_000;
+    let large = |position| SendItem {
+        body: vec![7; 900].into(),
+        ..item(position)
+    };
+    let mut accepted = 0;
+    while shard.say("alice", "bob", large(accepted + 1)) == Ok(Status::Accepted) {
+        accepted += 1;
+    }
+    assert!((4..7).contains(&accepted), "{accepted}");
+    assert_eq!(shard.say("carol", "bob", large(1)), Ok(Status::Accepted));
+}
+
+/// Regression test: a device that never connected stopped all messages to its user.
+#[test]
+fn entries_that_one_device_has_are_evicted_for_new_messages() {
+    let mut shard = small();
+    shard.add("bob", "tablet");
+    for start in (1..=300).step_by(25) {
+        fill(&mut shard, start..=start + 24);
+        assert_eq!(shard.ack("bob", 1, start + 24), Ok((start + 24, false)));
+    }
+    assert_eq!(shard.say("carol", "bob", item(1)), Ok(Status::Accepted));
+    assert_eq!(owed(&shard), [delivered("alice", 300)]);
+    assert_eq!(shard.say("alice", "bob", item(1)), Ok(Status::Delivered));
+
+    // The tablet learns which range it has missed, and gets the rest.
+    let slice = shard.read().entries("bob", 1, 200, u64::MAX).unwrap();
+    let first = slice.entries[0].0;
+    assert_eq!(
+        slice.skipped,
+        [Range {
+            first: 1,
+            last: first - 1
+        }]
+    );
+    let seqs: Vec<u64> = slice.entries.iter().map(|(seq, _)| *seq).collect();
+    assert_eq!(seqs, (first..=301).collect::<Vec<_>>());
+    assert!(seqs.len() >= 50, "evicted too many: {}", seqs.len());
+    assert_eq!(shard.ack("bob", 2, 301), Ok((301, false)));
+}
+
+#[test]
+fn entries_that_no_device_has_are_not_evicted() {
+    let mut shard = small();
+    shard.add("bob", "laptop");
+    fill(&mut shard, 1..=20);
+    assert_eq!(shard.ack("bob", 2, 20), Ok((20, false)));
+    let mut answers = (21..200).map(|position| shard.say("alice", "bob", item(position)));
+    assert_eq!(answers.find_map(Result::err), Some(Code::SenderQuota));
+    assert_eq!(shard.seqs("bob")[0], 21);
+}
+
+/// Two senders fill a queue of two entries, and the next message is refused.
+#[test]
+fn a_queue_is_full_when_no_device_takes_anything() {
+    let mut shard = small();
+    shard.limits.queue_entries_max = 2;
+    for (from, answer) in [
+        ("alice", Ok(Status::Accepted)),
+        ("carol", Ok(Status::Accepted)),
+        ("bob", Err(Code::QueueFull)),
+    ] {
+        assert_eq!(shard.say(from, "bob", item(1)), answer);
+    }
+}

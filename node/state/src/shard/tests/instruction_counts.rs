@@ -1,0 +1,74 @@
+//! Tests whose CPU instructions are counted (docs/PERFORMANCE.md): a batch of a busy shard is applied.
+
+use bytes::Bytes;
+use roost_proto::storage::command::Command;
+use roost_proto::storage::{Outcome, Send, SendItem, outcome};
+use roost_proto::v1::Status;
+
+use crate::testing::count_instructions;
+use crate::testing::harness::{Shard, ack, item, verdict};
+
+/// Each user sends a message to the next user, and acknowledges one.
+const USERS: usize = 256;
+
+#[test]
+fn sends_are_applied() {
+    let mut shard = crowd();
+    let sends = sends(2);
+    let outcomes = count_instructions(|| shard.apply(sends));
+    assert!(outcomes.iter().all(is_accepted));
+}
+
+#[test]
+fn acks_are_applied() {
+    let mut shard = crowd();
+    shard.apply(sends(2));
+    let before = shard.outbox().len();
+    let acks = acks(2);
+    count_instructions(|| shard.apply(acks));
+    assert_eq!(shard.outbox().len(), before + USERS, "one receipt for each");
+}
+
+/// Users that have each received a message before, so that no row is the first of its table.
+fn crowd() -> Shard {
+    let mut shard = Shard::empty();
+    for number in 0..USERS {
+        shard.add(&user(number), "phone");
+    }
+    shard.apply(sends(1));
+    shard.apply(acks(1));
+    shard.pump();
+    shard
+}
+
+fn user(number: usize) -> String {
+    format!("+49151{:08}", number % USERS)
+}
+
+fn sends(position: u64) -> Vec<Command> {
+    let send = |number| {
+        Command::Send(Send {
+            from: user(number),
+            device: 1,
+            to: user(number + 1),
+            items: vec![SendItem {
+                body: Bytes::from_static(&[7; 256]),
+                ..item(position)
+            }],
+            ..Send::default()
+        })
+    };
+    (0..USERS).map(send).collect()
+}
+
+fn acks(seq: u64) -> Vec<Command> {
+    let ack = |number| ack(&user(number), 1, 1, seq);
+    (0..USERS).map(ack).collect()
+}
+
+fn is_accepted(outcome: &Outcome) -> bool {
+    match &outcome.outcome {
+        Some(outcome::Outcome::Send(send)) => verdict(&send.answers[0]) == Ok(Status::Accepted),
+        _ => false,
+    }
+}

@@ -1,0 +1,24 @@
+//! Tests of single behaviours, by subject. `properties` tests random sequences against `model`.
+#![allow(clippy::unwrap_used)]
+
+mod accept;
+mod app_users;
+mod contacts;
+mod counters;
+mod devices;
+mod erasure;
+mod eviction;
+mod groups;
+mod instruction_counts;
+mod media;
+mod model;
+mod properties;
+mod pubsub;
+mod push;
+mod queue;
+mod receipts;
+mod redaction;
+mod renumber;
+mod row_cache;
+mod sent_copies;
+mod sign_up;

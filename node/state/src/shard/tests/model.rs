@@ -1,0 +1,553 @@
+//! A simple model of a shard, made of maps and sets. It has no bounds on work, no rows and no watermarks.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use roost_proto::storage::{Limits, SendItem};
+use roost_proto::v1::{Code, Status};
+
+use crate::shard::queue::expiry::EXPIRY_POSTPONED_MS;
+use crate::testing::harness::DAY_MS;
+
+const AHEAD_MS: u64 = 5 * 60 * 1000;
+
+/// How far numbers continue ahead after a recovery.
+const AHEAD: u64 = 1 << 32;
+const DEVICES_AHEAD: u32 = (1 << 16) + (1 << 12);
+
+#[derive(Clone, Default)]
+pub(crate) struct Model {
+    pub(crate) now_ms: u64,
+    first_day: u64,
+    pub(crate) users: BTreeMap<String, User>,
+    pub(crate) pairs: BTreeMap<(String, String, u32), PairModel>,
+    part_ids_max: u64,
+    uses: BTreeMap<(String, u32), Uses>,
+    /// Every message ever accepted, apart from those that were lost.
+    pub(crate) messages: BTreeMap<EntryPlace, Message>,
+    /// How often the shard was recovered.
+    recoveries: u32,
+}
+
+/// (recipient, incarnation, seq)
+pub(crate) type EntryPlace = (String, u64, u64);
+
+#[derive(Clone, Default)]
+pub(crate) struct User {
+    pub(crate) incarnation: u64,
+    pub(crate) removed: bool,
+    pub(crate) next_device: u32,
+    pub(crate) devices: Vec<Device>,
+    pub(crate) next_seq: u64,
+    /// Seqs of entries that some device still needs.
+    pub(crate) queue: BTreeSet<u64>,
+    pub(crate) done_seq: u64,
+    /// The highest seq that any device has acknowledged.
+    acked_seq: u64,
+    due_ms: Option<u64>,
+    read: BTreeMap<String, u64>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Device {
+    pub(crate) device: u32,
+    pub(crate) name: String,
+    pub(crate) cursor: u64,
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct PairModel {
+    pub(crate) ids: BTreeMap<String, (u64, Result<EntryPlace, Code>)>,
+    pub(crate) chains: BTreeMap<u64, (u64, u64)>,
+}
+
+impl PairModel {
+    fn advance(&mut self, limits: &Limits, item: &SendItem, now_ms: u64) {
+        let full = self.chains.len() == limits.chains_max as usize;
+        if full && !self.chains.contains_key(&item.chain) {
+            let idle = self
+                .chains
+                .iter()
+                .min_by_key(|(chain, (_, used))| (*used, **chain));
+            let idle = *idle.unwrap().0;
+            self.chains.remove(&idle);
+        }
+        self.chains.insert(item.chain, (item.position + 1, now_ms));
+    }
+}
+
+/// The remembered ids of a sender device, counted in parts that are forgotten together.
+#[derive(Clone, Default)]
+struct Uses {
+    parts: Vec<IdPart>,
+    next_number: u64,
+    forgotten_ms: u64,
+}
+
+#[derive(Clone)]
+struct IdPart {
+    number: u64,
+    day: u64,
+    ids: u64,
+    newest_ms: u64,
+}
+
+impl Uses {
+    fn remembers(&self, number: u64) -> bool {
+        self.parts.iter().any(|part| part.number == number)
+    }
+
+    /// Forgets the oldest parts until there is room. False if the oldest part has a sending time in the future.
+    fn make_room(&mut self, limits: &Limits, now_ms: u64) -> bool {
+        while self.parts.iter().map(|part| part.ids).sum::<u64>() >= limits.sender_ids_max {
+            if self.parts[0].newest_ms > now_ms {
+                return false;
+            }
+            let oldest = self.parts.remove(0);
+            self.forgotten_ms = self.forgotten_ms.max(oldest.newest_ms);
+        }
+        true
+    }
+
+    /// Counts an id in the newest part, and no longer in the part `before`. Returns the newest part.
+    fn count(&mut self, ids_max: u64, now_ms: u64, made_ms: u64, before: Option<u64>) -> u64 {
+        let mut parts = self.parts.iter_mut();
+        if let Some(part) = parts.find(|part| Some(part.number) == before) {
+            part.ids -= 1;
+        }
+        let day = now_ms / DAY_MS;
+        if let Some(last) = self.parts.last_mut().filter(|last| last.day < day) {
+            last.newest_ms = (last.day + 1) * DAY_MS + AHEAD_MS;
+        }
+        let last = self.parts.last();
+        if last.is_none_or(|last| last.day < day || last.ids >= ids_max) {
+            self.next_number += 1;
+            self.parts.push(IdPart {
+                number: self.next_number,
+                day,
+                ids: 0,
+                newest_ms: 0,
+            });
+        }
+        let newest = self.parts.last_mut().unwrap();
+        newest.ids += 1;
+        newest.newest_ms = newest.newest_ms.max(made_ms);
+        newest.number
+    }
+}
+
+#[derive(Clone)]
+pub(crate) struct Message {
+    pub(crate) from: String,
+    device: u32,
+    id: String,
+    sent_at_ms: u64,
+    expires_ms: u64,
+    bytes: u64,
+    /// More than an eighth of the queue was taken when the message came, so it counts in its sender's share.
+    counted: bool,
+    pub(crate) acked: bool,
+    pub(crate) expired: bool,
+}
+
+impl Model {
+    pub(crate) fn advance_to(&mut self, now_ms: u64, limits: &Limits) {
+        self.now_ms = now_ms;
+        let day = (now_ms - limits.dedup_window_ms - AHEAD_MS) / DAY_MS;
+        self.first_day = self.first_day.max(day);
+        self.part_ids_max = (limits.sender_ids_max / 8).max(1);
+    }
+
+    /// All numbers continue ahead.
+    pub(crate) fn renumber(&mut self) {
+        self.recoveries += 1;
+        for user in self.users.values_mut().filter(|user| !user.removed) {
+            if user.done_seq == user.next_seq - 1 {
+                user.done_seq += AHEAD;
+            }
+            if user.acked_seq == user.next_seq - 1 {
+                user.acked_seq += AHEAD;
+            }
+            user.next_seq += AHEAD;
+            user.next_device += DEVICES_AHEAD;
+        }
+    }
+
+    fn user(&mut self, name: &str) -> Option<&mut User> {
+        self.users.get_mut(name).filter(|user| !user.removed)
+    }
+
+    pub(crate) fn send(
+        &mut self,
+        limits: &Limits,
+        from: &str,
+        device: u32,
+        to: &str,
+        item: &SendItem,
+    ) -> Result<Status, Code> {
+        let exists = self.user(to).is_some();
+        let (now_ms, first_day) = (self.now_ms, self.first_day);
+        let key = (to.to_owned(), from.to_owned(), device);
+        let pair = self.pairs.entry(key).or_default();
+        let uses = self.uses.entry((from.to_owned(), device)).or_default();
+        uses.parts.retain(|part| part.day >= first_day);
+        pair.ids.retain(|_, (part, _)| uses.remembers(*part));
+        let window_ms = limits.dedup_window_ms;
+        pair.chains
+            .retain(|_, (_, used_ms)| *used_ms + window_ms >= now_ms);
+        let is_its_turn =
+            item.position == pair.chains.get(&item.chain).map_or(1, |(next, _)| *next);
+        let known = pair.ids.get(&item.id).cloned();
+        if let Some((_, answer)) = &known {
+            // The message was refused because the recipient had no account, and the account exists now.
+            let is_open = is_its_turn && exists && *answer == Err(Code::NotFound);
+            if !is_open {
+                if is_its_turn {
+                    pair.advance(limits, item, now_ms);
+                }
+                return answer.clone().map(|place| self.status(&place));
+            }
+        }
+        match pair.chains.get(&item.chain) {
+            Some((next, _)) if item.position < *next => return Err(Code::AlreadyAnswered),
+            Some((next, _)) if item.position > *next => return Err(Code::PositionGap),
+            None if item.position > 1 => return Err(Code::UnknownChain),
+            _ => {}
+        }
+        if item.sent_at_ms > now_ms + AHEAD_MS {
+            return Err(Code::ClockAhead);
+        }
+        if !uses.make_room(limits, now_ms) {
+            return Err(Code::Overloaded);
+        }
+        let before = known.map(|(part, _)| part);
+        let part = uses.count(self.part_ids_max, now_ms, item.sent_at_ms, before);
+        pair.advance(limits, item, now_ms);
+        let answer = self.accept(limits, from, device, to, item);
+        let key = (to.to_owned(), from.to_owned(), device);
+        let row = (part, answer.clone());
+        let ids = &mut self.pairs.get_mut(&key).unwrap().ids;
+        ids.insert(item.id.clone(), row);
+        answer.map(|_| Status::Accepted)
+    }
+
+    fn accept(
+        &mut self,
+        limits: &Limits,
+        from: &str,
+        device: u32,
+        to: &str,
+        item: &SendItem,
+    ) -> Result<EntryPlace, Code> {
+        if item.refuse() != Code::Unspecified {
+            return Err(item.refuse());
+        }
+        let now_ms = self.now_ms;
+        let kept_ms = self.first_day * DAY_MS + AHEAD_MS;
+        let forgotten_ms = self.uses[&(from.to_owned(), device)].forgotten_ms;
+        if item.sent_at_ms < kept_ms.max(now_ms - limits.dedup_window_ms)
+            || item.sent_at_ms <= forgotten_ms
+        {
+            return Err(Code::IdTooOld);
+        }
+        let bytes = (item.body.len() + item.id.len() + from.len()) as u64;
+        self.user(to).ok_or(Code::NotFound)?;
+        let (entries, held) = (self.users[to].queue.len() as u64, self.held_bytes(to));
+        let counted =
+            entries + 1 > limits.queue_entries_max / 8 || held + bytes > limits.queue_bytes_max / 8;
+        while let Some(code) = self.lack(limits, from, to, bytes).filter(|_| counted) {
+            if !self.evict(to) {
+                return Err(code);
+            }
+        }
+        let user = self.user(to).ok_or(Code::NotFound)?;
+        let place = (to.to_owned(), user.incarnation, user.next_seq);
+        let expires_ms = now_ms + item.ttl_ms;
+        user.queue.insert(user.next_seq);
+        user.next_seq += 1;
+        user.due_ms = Some(user.due_ms.unwrap_or(u64::MAX).min(expires_ms));
+        let message = Message {
+            from: from.to_owned(),
+            device,
+            id: item.id.clone(),
+            sent_at_ms: item.sent_at_ms,
+            expires_ms,
+            bytes,
+            counted,
+            acked: false,
+            expired: false,
+        };
+        self.messages.insert(place.clone(), message);
+        Ok(place)
+    }
+
+    /// Why a queue has no room for `bytes` more bytes of a sender. `None` if there is room.
+    fn lack(&self, limits: &Limits, from: &str, to: &str, bytes: u64) -> Option<Code> {
+        let (entries, all_bytes) = (self.users[to].queue.len() as u64, self.held_bytes(to));
+        if entries + 1 > limits.queue_entries_max || all_bytes + bytes > limits.queue_bytes_max {
+            return Some(Code::QueueFull);
+        }
+        let (own_entries, own_bytes) = self.held_by(to, from);
+        let is_over = own_entries + 1 > limits.queue_entries_max - entries - 1
+            || own_bytes + bytes > limits.queue_bytes_max - all_bytes - bytes;
+        (own_entries > 0 && is_over).then_some(Code::SenderQuota)
+    }
+
+    /// Removes the oldest entry that some device has acknowledged. False if there is none.
+    fn evict(&mut self, name: &str) -> bool {
+        let first_unacked = self.unacked_from(name);
+        let incarnation = self.users[name].incarnation;
+        let acked = |seq: &u64| self.messages[&(name.to_owned(), incarnation, *seq)].acked;
+        let Some(oldest) = self.users[name].queue.iter().copied().find(acked) else {
+            return false;
+        };
+        let user = self.users.get_mut(name).unwrap();
+        user.queue.remove(&oldest);
+        if oldest < first_unacked {
+            user.done_seq = oldest;
+        }
+        if user.queue.is_empty() {
+            user.due_ms = None;
+        }
+        true
+    }
+
+    /// A sender's share of a queue: number of entries, and bytes.
+    pub(crate) fn held_by(&self, name: &str, from: &str) -> (u64, u64) {
+        let own = self.held(name).filter(|m| m.counted && m.from == from);
+        own.fold((0, 0), |(entries, bytes), m| (entries + 1, bytes + m.bytes))
+    }
+
+    fn held(&self, name: &str) -> impl Iterator<Item = &Message> {
+        let place = |user: &User, seq: &u64| (name.to_owned(), user.incarnation, *seq);
+        let users = self.users.get(name).into_iter();
+        users.flat_map(move |user| {
+            let seqs = user.queue.iter();
+            seqs.map(move |seq| &self.messages[&place(user, seq)])
+        })
+    }
+
+    pub(crate) fn held_bytes(&self, name: &str) -> u64 {
+        self.held(name).map(|message| message.bytes).sum()
+    }
+
+    fn status(&self, place: &EntryPlace) -> Status {
+        let message = &self.messages[place];
+        let user = &self.users[&place.0];
+        // A read mark beyond the delivered entries waits for these.
+        let read = user.read.get(&message.from).copied().unwrap_or(0);
+        let read = read.min(self.unacked_from(&place.0) - 1);
+        if message.expired {
+            Status::Expired
+        } else if place.1 == user.incarnation && place.2 <= read {
+            Status::Read
+        } else if message.acked {
+            Status::Delivered
+        } else {
+            Status::Accepted
+        }
+    }
+
+    pub(crate) fn ack(
+        &mut self,
+        name: &str,
+        device: u32,
+        incarnation: u64,
+        seq: u64,
+    ) -> Result<u64, Code> {
+        let user = self.user(name).ok_or(Code::Unauthenticated)?;
+        let done_seq = user.done_seq;
+        let known = user.devices.iter_mut().find(|d| d.device == device);
+        let known = known.ok_or(Code::Unauthenticated)?;
+        if incarnation != user.incarnation || seq >= user.next_seq {
+            return Err(Code::BadCursor);
+        }
+        let before = known.cursor;
+        known.cursor = before.max(seq);
+        let after = known.cursor;
+        user.acked_seq = user.acked_seq.max(after);
+        let acked: Vec<u64> = user.queue.range(before + 1..after + 1).copied().collect();
+        for seq in acked {
+            let place = (name.to_owned(), incarnation, seq);
+            self.messages.get_mut(&place).unwrap().acked = true;
+        }
+        self.settle(name);
+        Ok(after.max(done_seq).max(self.users[name].done_seq))
+    }
+
+    pub(crate) fn read(
+        &mut self,
+        name: &str,
+        device: u32,
+        from: &str,
+        incarnation: u64,
+        seq: u64,
+    ) -> Result<(), Code> {
+        let user = self.user(name).ok_or(Code::Unauthenticated)?;
+        let known = user.devices.iter().find(|d| d.device == device);
+        let known = known.ok_or(Code::Unauthenticated)?;
+        if incarnation != user.incarnation {
+            return Err(Code::BadCursor);
+        }
+        if seq > known.cursor.max(user.done_seq) {
+            return Err(Code::NotDelivered);
+        }
+        let mark = user.read.entry(from.to_owned()).or_default();
+        *mark = (*mark).max(seq);
+        Ok(())
+    }
+
+    /// The first seq that no device has acknowledged and that is still there.
+    fn unacked_from(&self, name: &str) -> u64 {
+        let Some(user) = self.users.get(name) else {
+            return 1;
+        };
+        let acked = |seq: &u64| self.messages[&(name.to_owned(), user.incarnation, *seq)].acked;
+        let first = user.queue.iter().copied().find(|seq| !acked(seq));
+        first.unwrap_or(user.next_seq)
+    }
+
+    pub(crate) fn add_device(
+        &mut self,
+        limits: &Limits,
+        name: &str,
+        device: &str,
+    ) -> Result<(u32, u64), Code> {
+        let user = self.users.entry(name.to_owned()).or_insert(User {
+            removed: true,
+            next_device: 1,
+            ..User::default()
+        });
+        if user.removed {
+            let first = u64::from(self.recoveries) * AHEAD;
+            *user = User {
+                incarnation: user.incarnation.max(first) + 1,
+                next_device: user.next_device.max(self.recoveries * DEVICES_AHEAD),
+                next_seq: 1,
+                ..User::default()
+            };
+        }
+        if let Some(known) = user.devices.iter().find(|known| known.name == device) {
+            return Ok((known.device, user.incarnation));
+        }
+        if user.devices.len() >= limits.devices_max as usize {
+            return Err(Code::TooManyDevices);
+        }
+        let cursor = if user.devices.is_empty() {
+            user.done_seq
+        } else {
+            user.done_seq.max(user.acked_seq)
+        };
+        user.devices.push(Device {
+            device: user.next_device,
+            name: device.to_owned(),
+            cursor,
+        });
+        user.next_device += 1;
+        Ok((user.next_device - 1, user.incarnation))
+    }
+
+    pub(crate) fn remove_device(&mut self, name: &str, device: &str) -> Result<(), Code> {
+        let user = self.user(name).ok_or(Code::NotFound)?;
+        let before = user.devices.len();
+        user.devices.retain(|known| known.name != device);
+        if user.devices.len() < before {
+            self.settle(name);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn remove_account(&mut self, name: &str) -> Result<(), Code> {
+        let user = self.users.get_mut(name).ok_or(Code::NotFound)?;
+        if user.removed {
+            return Ok(());
+        }
+        user.removed = true;
+        user.devices.clear();
+        user.read.clear();
+        user.due_ms = None;
+        let (incarnation, gone) = (user.incarnation, std::mem::take(&mut user.queue));
+        user.done_seq = user.next_seq - 1;
+        for seq in gone {
+            self.go((name.to_owned(), incarnation, seq));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn expire(&mut self, name: &str) {
+        let (now_ms, told) = (self.now_ms, self.unacked_from(name));
+        let Some(user) = self.users.get_mut(name).filter(|user| !user.removed) else {
+            return;
+        };
+        if user.due_ms.is_none_or(|due_ms| due_ms > now_ms) {
+            return;
+        }
+        let (mut next_ms, mut gone) = (u64::MAX, Vec::new());
+        for seq in user.queue.clone() {
+            let place = (name.to_owned(), user.incarnation, seq);
+            let message = &self.messages[&place];
+            if message.expires_ms > now_ms {
+                next_ms = next_ms.min(message.expires_ms);
+            } else if message.acked && seq > told {
+                next_ms = next_ms.min(now_ms + EXPIRY_POSTPONED_MS);
+            } else {
+                user.queue.remove(&seq);
+                gone.push(place);
+            }
+        }
+        user.due_ms = Some(next_ms).filter(|_| !user.queue.is_empty());
+        if !gone.is_empty() {
+            user.done_seq = match user.queue.first() {
+                Some(first) => user.done_seq.max(first - 1),
+                None => user.next_seq - 1,
+            };
+            for place in gone {
+                self.go(place);
+            }
+            self.settle(name);
+        }
+    }
+
+    /// A message leaves its queue. If no device has acknowledged it, it is remembered as expired for a window that
+    /// begins now, unless its id was used for another message since.
+    fn go(&mut self, place: EntryPlace) {
+        let message = self.messages.get_mut(&place).unwrap();
+        message.expired = !message.acked;
+        if !message.expired {
+            return;
+        }
+        let key = (place.0.clone(), message.from.clone(), message.device);
+        let ids = &mut self.pairs.get_mut(&key).unwrap().ids;
+        let uses = self.uses.entry((message.from.clone(), message.device));
+        let uses = uses.or_default();
+        uses.parts.retain(|part| part.day >= self.first_day);
+        let known = ids
+            .get(&message.id)
+            .filter(|(part, _)| uses.remembers(*part));
+        let replaced = |answer| [Ok(place.clone()), Err(Code::IdTooOld)].contains(answer);
+        if known.is_some_and(|(_, answer)| !replaced(answer)) {
+            return;
+        }
+        let before = known.map(|(part, _)| *part);
+        let (now_ms, made_ms) = (self.now_ms, message.sent_at_ms);
+        let part = uses.count(self.part_ids_max, now_ms, made_ms, before);
+        ids.insert(message.id.clone(), (part, Ok(place)));
+    }
+
+    /// Deletes entries that no device needs any more.
+    fn settle(&mut self, name: &str) {
+        let Some(user) = self.users.get_mut(name) else {
+            return;
+        };
+        if let Some(slowest) = user.devices.iter().map(|device| device.cursor).min() {
+            user.done_seq = user.done_seq.max(slowest);
+        }
+        let kept = user.queue.split_off(&(user.done_seq + 1));
+        let (incarnation, gone) = (user.incarnation, std::mem::replace(&mut user.queue, kept));
+        if user.queue.is_empty() {
+            user.due_ms = None;
+        }
+        for seq in gone {
+            self.go((name.to_owned(), incarnation, seq));
+        }
+    }
+}

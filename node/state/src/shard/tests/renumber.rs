@@ -1,0 +1,276 @@
+//! A shard continues with an older state, while phones, senders and members of groups remember what came after it.
+
+use roost_proto::storage::change_group::Action;
+use roost_proto::storage::{GroupEdit, Send, SendItem};
+use roost_proto::v1::{Code, Cursor, Range, Status};
+
+use crate::shard::{AHEAD, Leap};
+use crate::testing::harness::*;
+
+/// Asks for the status of the n-th message.
+fn question(number: u64, seq: u64) -> SendItem {
+    SendItem {
+        id: item(number).id,
+        status_of: Some(Cursor {
+            incarnation: 1,
+            seq,
+        }),
+        ..SendItem::default()
+    }
+}
+
+/// Regression test: after a recovery the places of lost messages were given to new ones. Bob's phone had acknowledged them, so the new
+/// ones counted as delivered and were deleted.
+#[test]
+fn a_phone_gets_all_messages_that_come_after_a_recovery() {
+    let mut shard = Shard::new();
+    fill(&mut shard, 1..=1);
+    assert_eq!(shard.ack("bob", 1, 1), Ok((1, false)));
+    shard.pump();
+    let left = shard.copy();
+    fill(&mut shard, 2..=51);
+    assert_eq!(shard.ack("bob", 1, 51), Ok((51, false)));
+    shard.continue_from(left);
+
+    fill(&mut shard, 2..=101);
+    let first = AHEAD + 2;
+    let all: Vec<u64> = (first..first + 100).collect();
+    assert_eq!(shard.ack("bob", 1, 51), Ok((first - 1, false)));
+    assert_eq!(shard.seqs("bob"), all);
+    let slice = shard.read().entries("bob", 52, 1, u64::MAX).unwrap();
+    let skipped = Range {
+        first: 52,
+        last: first - 1,
+    };
+    assert_eq!(slice.skipped, [skipped]);
+    assert_eq!(
+        shard.say("alice", "bob", question(101, first + 99)),
+        Ok(Status::Accepted)
+    );
+    let last = first + 99;
+    assert_eq!(shard.ack("bob", 1, last), Ok((last, false)));
+    assert_eq!(
+        shard.say("alice", "bob", question(101, last)),
+        Ok(Status::Delivered)
+    );
+}
+
+/// The first restore is of an older backup than the second, so Bob's cursor is behind entries that
+/// he has never received.
+#[test]
+fn a_cursor_of_another_restore_acknowledges_nothing() {
+    for (first, second) in [(1 << 40, 1 << 41), (1 << 41, 1 << 40)] {
+        let mut shard = Shard::new();
+        let older = shard.copy();
+        fill(&mut shard, 1..=2);
+        let newer = std::mem::replace(&mut shard.store, older);
+        shard.leap(Leap::restore(first));
+        fill(&mut shard, 1..=1);
+        let cursor = shard.user("bob").next_seq - 1;
+
+        shard.store = newer;
+        shard.leap(Leap::restore(second));
+        fill(&mut shard, 3..=3);
+        assert!(matches!(
+            shard.ack("bob", 1, cursor),
+            Ok((0, false)) | Err(Code::BadCursor)
+        ));
+        assert_eq!(shard.seqs("bob").len(), 3);
+        assert_eq!(
+            shard.say("alice", "bob", question(9, cursor)),
+            Ok(Status::Expired)
+        );
+    }
+}
+
+#[test]
+fn a_resent_group_message_does_not_reach_a_member_whose_removal_is_lost() {
+    let mut shard = Shard::new();
+    shard.add("carol", "phone");
+    assert_eq!(
+        shard.done(create_group(GROUP, "alice", &["bob", "carol"])),
+        Ok(false)
+    );
+    shard.settle();
+    let backup = shard.copy();
+    let send = |shard: &mut Shard, number, last_removal: Option<Cursor>| {
+        let item = SendItem {
+            last_removal: last_removal.map(Box::new),
+            ..item(number)
+        };
+        let send = Send {
+            from: "alice".into(),
+            device: 1,
+            to: GROUP.into(),
+            items: vec![item],
+            ..Send::default()
+        };
+        shard.send(send).remove(0)
+    };
+    let before = send(&mut shard, 1, None).last_removal_seq;
+    let edit = GroupEdit {
+        remove: vec!["carol".into()],
+        ..GroupEdit::default()
+    };
+    assert_eq!(
+        shard.done(in_group(GROUP, "alice", Action::Edit(edit))),
+        Ok(false)
+    );
+    let after = send(&mut shard, 2, None).last_removal_seq;
+
+    shard.continue_from(backup);
+    assert_eq!(
+        verdict(&send(&mut shard, 1, at(before))),
+        Ok(Status::Accepted)
+    );
+    assert_eq!(
+        verdict(&send(&mut shard, 2, at(after))),
+        Err(Code::Forbidden)
+    );
+}
+
+/// Entries wait on both sides of the gap. One acknowledgement crosses it.
+#[test]
+fn an_acknowledgement_crosses_the_gap_at_once() {
+    let mut shard = Shard::new();
+    fill(&mut shard, 1..=3);
+    shard.renumber();
+    fill(&mut shard, 4..=5);
+    let last = AHEAD + 5;
+    assert_eq!(shard.seqs("bob"), [1, 2, 3, last - 1, last]);
+    assert_eq!(shard.ack("bob", 1, last), Ok((last, false)));
+    assert_eq!(shard.seqs("bob"), [0; 0]);
+}
+
+/// A message that only the lost replicas had is expired for its sender, before and after a watermark passes it.
+#[test]
+fn a_lost_message_is_told_as_expired_not_as_delivered() {
+    let mut shard = Shard::new();
+    fill(&mut shard, 1..=1);
+    let left = shard.copy();
+    fill(&mut shard, 2..=3);
+    shard.continue_from(left);
+    let lost = Ok(Status::Expired);
+    assert_eq!(shard.say("alice", "bob", question(2, 2)), lost);
+    // Alice's client is further in its chain than the shard knows, and begins a new one.
+    assert_eq!(shard.say("alice", "bob", item(4)), Err(Code::PositionGap));
+    let next = SendItem {
+        chain: 2,
+        position: 1,
+        ..item(4)
+    };
+    assert_eq!(shard.say("alice", "bob", next), Ok(Status::Accepted));
+    assert_eq!(shard.ack("bob", 1, AHEAD + 2), Ok((AHEAD + 2, false)));
+    let receipts = shard.outbox().into_iter().map(|(_, item)| receipt(item));
+    let receipts: Vec<_> = receipts.collect();
+    let gap = Range {
+        first: 2,
+        last: AHEAD + 1,
+    };
+    assert_eq!(receipts.len(), 1);
+    assert_eq!(receipts[0].up_to_seq, AHEAD + 2);
+    assert_eq!(receipts[0].lost, [gap]);
+    assert_eq!(shard.say("alice", "bob", question(3, 3)), lost);
+    assert_eq!(
+        shard.say("alice", "bob", question(1, 1)),
+        Ok(Status::Delivered)
+    );
+}
+
+/// Receipts that are left arrive. Then the devices hear that others are missing, and ask.
+#[test]
+fn devices_hear_that_receipts_were_lost() {
+    let mut shard = Shard::new();
+    fill(&mut shard, 1..=1);
+    assert_eq!(shard.ack("bob", 1, 1), Ok((1, false)));
+    shard.pump();
+    shard.renumber();
+    let read = |shard: &Shard, after| {
+        let receipts = shard.read().receipts("alice", after, 99, u64::MAX);
+        let receipts = receipts.unwrap();
+        let revisions = receipts.receipts.iter().map(|receipt| receipt.revision);
+        (receipts.missed_up_to, revisions.collect::<Vec<_>>())
+    };
+    let lost = AHEAD + 1;
+    assert_eq!(read(&shard, 0), (0, vec![1]));
+    assert_eq!(read(&shard, 1), (lost, vec![]));
+    assert_eq!(read(&shard, 7), (lost, vec![]), "Alice had more receipts");
+    fill(&mut shard, 2..=2);
+    assert_eq!(shard.ack("bob", 1, AHEAD + 2), Ok((AHEAD + 2, false)));
+    shard.pump();
+    assert_eq!(read(&shard, 1), (lost, vec![lost + 1]));
+    assert_eq!(read(&shard, lost), (0, vec![lost + 1]));
+    assert_eq!(shard.done(receipt_ack("alice", 1, lost)), Ok(false));
+}
+
+/// The lost replicas had created accounts again, and a new one. Later accounts get none of their numbers.
+#[test]
+fn accounts_that_are_created_after_a_recovery_have_new_numbers() {
+    let mut shard = Shard::new();
+    let left = shard.copy();
+    for lost in ["bob", "carol"] {
+        assert!(shard.done(remove_account(lost)).is_ok() || lost == "carol");
+        shard.add(lost, "laptop");
+    }
+    let lost = ["bob", "carol"].map(|name| shard.user(name));
+    shard.continue_from(left);
+    assert_eq!(shard.done(remove_account("bob")), Ok(false));
+    for (name, lost) in ["bob", "carol"].into_iter().zip(lost) {
+        shard.add(name, "tablet");
+        let new = shard.user(name);
+        assert!(new.incarnation > lost.incarnation, "{name}");
+        assert!(new.devices[0].device > lost.devices[0].device, "{name}");
+        assert!(new.next_revision >= lost.next_revision, "{name}");
+    }
+}
+
+/// Members have messages of a group from before the gap and from after it, and one joins in between.
+#[test]
+fn group_ticks_survive_a_recovery() {
+    let mut shard = Shard::new();
+    shard.add("carol", "phone");
+    shard.add("dave", "phone");
+    assert_eq!(
+        shard.done(create_group(GROUP, "alice", &["bob", "carol"])),
+        Ok(false)
+    );
+    assert_eq!(shard.say("alice", GROUP, item(1)), Ok(Status::Accepted));
+    shard.settle();
+    let take = |shard: &mut Shard, user: &str| {
+        let last = shard.user(user).next_seq - 1;
+        assert_eq!(shard.ack(user, 1, last), Ok((last, false)));
+        shard.settle();
+    };
+    take(&mut shard, "bob");
+    shard.renumber();
+    let edit = GroupEdit {
+        add: vec!["dave".into()],
+        ..GroupEdit::default()
+    };
+    let add = in_group(GROUP, "alice", Action::Edit(edit));
+    assert_eq!(shard.done(add), Ok(false));
+    assert_eq!(shard.say("alice", GROUP, item(2)), Ok(Status::Accepted));
+    let place = shard.user(GROUP).next_seq - 1;
+    shard.settle();
+    for user in ["bob", "carol", "dave"] {
+        assert_eq!(shard.say("alice", GROUP, item(2)), Ok(Status::Accepted));
+        take(&mut shard, user);
+    }
+    for number in 1..=2 {
+        let status = shard.say("alice", GROUP, item(number));
+        assert_eq!(status, Ok(Status::Delivered), "message {number}");
+    }
+    for user in ["bob", "carol", "dave"] {
+        // Notices of the group have come since.
+        take(&mut shard, user);
+        let read = read_in_group(user, shard.user(user).next_seq - 1, place);
+        assert_eq!(shard.done(read), Ok(false));
+        shard.settle();
+    }
+    for number in 1..=2 {
+        let status = shard.say("alice", GROUP, item(number));
+        assert_eq!(status, Ok(Status::Read), "message {number}");
+    }
+    let unknown = shard.say("alice", GROUP, question(9, 1));
+    assert_eq!(unknown, Err(Code::IdTooOld));
+}

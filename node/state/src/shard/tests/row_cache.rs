@@ -1,0 +1,78 @@
+//! Tests of the decoded rows that are kept between batches, with more users than fit.
+
+use rand::rngs::SmallRng;
+use rand::{Rng as _, SeedableRng as _};
+use roost_proto::storage::command::Command;
+use roost_proto::storage::{self, Send};
+
+use crate::shard::{KnownRows, Machine as _, Txn};
+use crate::storage::{Batch as Writes, Store as _};
+use crate::testing::harness::*;
+
+const USERS: usize = 3_000;
+const SENDERS: usize = 5;
+const COMMANDS: usize = 9_000;
+
+/// Messages to random users, and acknowledgements by them.
+fn log() -> Vec<Command> {
+    let mut random = SmallRng::seed_from_u64(1 + crate::testing::seed());
+    let mut log: Vec<Command> = (0..USERS).map(|user| add(&name(user), "phone")).collect();
+    let mut positions = vec![[0_u64; SENDERS]; USERS];
+    for _ in 0..COMMANDS {
+        let user = random.random_range(0..USERS);
+        let sender = random.random_range(0..=SENDERS);
+        log.push(match positions[user].get_mut(sender) {
+            Some(position) => {
+                *position += 1;
+                Command::Send(Send {
+                    from: name(sender),
+                    device: 1,
+                    to: name(user),
+                    items: vec![item(*position)],
+                    ..Send::default()
+                })
+            }
+            None => ack(&name(user), 1, 1, positions[user].iter().sum()),
+        });
+    }
+    log
+}
+
+fn name(user: usize) -> String {
+    format!("user{user}")
+}
+
+/// Goal: a replica that keeps rows decoded and applies several batches at once has the same state as a replica that
+/// does neither. Method: one store gets the log in such batches, another store gets each command by itself.
+#[test]
+fn rows_kept_between_batches_do_not_change_the_state() {
+    let log = log();
+    let (mut plain, kept) = (Shard::empty(), Shard::empty());
+    let mut known = KnownRows::default();
+    let mut most_known = 0;
+    for batches in log.chunks(300) {
+        let mut txn = Txn::with_known(&kept.store, HOME, known);
+        for commands in batches.chunks(70) {
+            let commands = commands.iter().cloned().map(Some);
+            let batch = storage::Batch {
+                time_ms: kept.now_ms,
+                ahead_ms: 0,
+                limits: Some(kept.limits),
+                feature_level: 1,
+                commands: commands
+                    .map(|command| storage::Command { command })
+                    .collect(),
+            };
+            kept.machine.apply(&mut txn, &batch).unwrap();
+        }
+        let (ops, left) = txn.finish();
+        kept.store.write(Writes(ops)).unwrap();
+        most_known = most_known.max(left.bytes());
+        known = left;
+    }
+    assert!(known.bytes() < most_known, "no table exceeded its bound");
+    for command in log {
+        plain.one(command);
+    }
+    assert_eq!(kept.rows(), plain.rows());
+}

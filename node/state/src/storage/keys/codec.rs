@@ -1,0 +1,515 @@
+//! Keys to bytes and back.
+
+use bytes::Bytes;
+use roost_base::types::{DeviceId, ReplicaId, ShardId, UserHash};
+use roost_proto::v1::Status;
+use smallvec::SmallVec;
+
+use super::{Home, Key, SentId};
+use crate::storage::{Column, Error};
+
+/// The ordinals of the kinds. Frozen: an ordinal is never reused for another kind.
+pub(super) mod ordinal {
+    pub(in super::super) const IDENTITY: u8 = 1;
+    pub(in super::super) const PLAN: u8 = 2;
+    pub(in super::super) const REPLICA: u8 = 3;
+    pub(in super::super) const CLUSTER_CACHE: u8 = 4;
+    pub(in super::super) const SYNC_MARK: u8 = 5;
+    pub(in super::super) const DELETED: u8 = 6;
+
+    pub(in super::super) const VOTE: u8 = 1;
+    pub(in super::super) const PURGED: u8 = 2;
+    pub(in super::super) const LOG_ENTRY: u8 = 3;
+
+    pub(in super::super) const APPLIED: u8 = 1;
+    pub(in super::super) const RAFT_STATE: u8 = 2;
+    pub(in super::super) const USER: u8 = 3;
+    pub(in super::super) const ENTRY: u8 = 4;
+    pub(in super::super) const EXPIRY: u8 = 5;
+    pub(in super::super) const SENT_ID: u8 = 6;
+    pub(in super::super) const SENDER: u8 = 7;
+    pub(in super::super) const SENDER_USE: u8 = 8;
+    pub(in super::super) const READ_MARK: u8 = 9;
+    pub(in super::super) const RECEIPT: u8 = 10;
+    pub(in super::super) const RECEIPT_INDEX: u8 = 11;
+    pub(in super::super) const OUTBOX: u8 = 12;
+    pub(in super::super) const OUTBOX_INDEX: u8 = 13;
+    pub(in super::super) const OUTBOX_HEAD: u8 = 14;
+    pub(in super::super) const INBOUND_MARK: u8 = 15;
+    pub(in super::super) const TRIM: u8 = 16;
+    pub(in super::super) const CLUSTER: u8 = 17;
+    pub(in super::super) const QUEUE_SHARE: u8 = 18;
+    pub(in super::super) const ACCOUNT_ROW: u8 = 19;
+    pub(in super::super) const BLOCK: u8 = 20;
+    pub(in super::super) const FORMER_DEVICE: u8 = 21;
+    pub(in super::super) const SIGN_UP: u8 = 22;
+    pub(in super::super) const JOB: u8 = 23;
+    pub(in super::super) const FORMER_ACCOUNT: u8 = 24;
+    pub(in super::super) const CONTACT: u8 = 25;
+    pub(in super::super) const PROFILE: u8 = 26;
+    pub(in super::super) const TOPIC: u8 = 27;
+    pub(in super::super) const ITEM: u8 = 28;
+    pub(in super::super) const GROUP: u8 = 29;
+    pub(in super::super) const MEMBER: u8 = 30;
+    pub(in super::super) const GROUP_TICKS: u8 = 31;
+    pub(in super::super) const MEMBERSHIP: u8 = 32;
+    pub(in super::super) const MEDIA: u8 = 33;
+    pub(in super::super) const TEXT: u8 = 34;
+    pub(in super::super) const INVITER_SHARE: u8 = 35;
+    pub(in super::super) const SENT_FILE: u8 = 36;
+    pub(in super::super) const LOOKUPS: u8 = 37;
+    pub(in super::super) const MESSAGE_ID: u8 = 38;
+}
+
+impl<'a> Key<'a> {
+    /// The column that holds this kind of row.
+    #[must_use]
+    pub fn column(&self) -> Column {
+        match self {
+            Self::Identity
+            | Self::Plan
+            | Self::Replica(_)
+            | Self::ClusterCache
+            | Self::SyncMark
+            | Self::Deleted(..) => Column::Node,
+            Self::Vote(_) | Self::Purged(_) | Self::LogEntry(..) => Column::Log,
+            _ => Column::State,
+        }
+    }
+
+    /// The name of the kind of row, for errors. Never the row's content.
+    #[must_use]
+    pub fn what(&self) -> &'static str {
+        match self {
+            Self::Identity => "node identity",
+            Self::Plan => "cluster plan",
+            Self::Replica(_) => "replica record",
+            Self::ClusterCache => "cached cluster state",
+            Self::SyncMark => "sync mark",
+            Self::Deleted(..) => "note of a deletion",
+            Self::Vote(_) => "vote",
+            Self::Purged(_) => "purge marker",
+            Self::LogEntry(..) => "log entry",
+            Self::Applied(_) => "applied state",
+            Self::RaftState(_) => "raft state",
+            Self::User(..) => "user",
+            Self::Entry(..) => "queue entry",
+            Self::Expiry(..) => "expiry row",
+            Self::SentId(..) => "remembered id",
+            Self::Sender(..) => "sender",
+            Self::SenderUse(..) => "sender use",
+            Self::ReadMark(..) => "read mark",
+            Self::Receipt(..) => "receipt",
+            Self::ReceiptIndex(..) => "receipt index",
+            Self::Outbox(..) => "outbox row",
+            Self::OutboxIndex(..) => "outbox index",
+            Self::OutboxHead(..) => "outbox head",
+            Self::InboundMark(..) => "inbound mark",
+            Self::Trim(..) => "trim row",
+            Self::Cluster(_) => "cluster state",
+            Self::QueueShare(..) => "queue share",
+            Self::AccountRow(..) => "account row",
+            Self::Block(..) => "block",
+            Self::FormerDevice(..) => "former device",
+            Self::SignUp(..) => "sign-up",
+            Self::Job(..) => "job",
+            Self::FormerAccount(..) => "former account",
+            Self::Contact(..) => "contact",
+            Self::Profile(..) => "profile",
+            Self::Lookups(..) => "lookups",
+            Self::Topic(..) => "topic",
+            Self::Item(..) => "published item",
+            Self::Group(..) => "group",
+            Self::Member(..) => "member",
+            Self::GroupTicks(..) => "ticks",
+            Self::Membership(..) => "membership",
+            Self::Media(..) => "media",
+            Self::Text(..) => "place of a text",
+            Self::InviterShare(..) => "inviter's share",
+            Self::SentFile(..) => "file of a message",
+            Self::MessageId(..) => "id for a webhook",
+        }
+    }
+
+    /// The key's bytes within its column, as an owned buffer.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        Bytes::copy_from_slice(&self.bytes())
+    }
+
+    /// The key's bytes within its column, for look-ups. Most keys fit on the stack.
+    #[must_use]
+    pub fn bytes(&self) -> KeyBytes {
+        use ordinal as o;
+        match *self {
+            Self::Identity => Writer::node(o::IDENTITY),
+            Self::Plan => Writer::node(o::PLAN),
+            Self::Replica(replica) => Writer::node(o::REPLICA).u64(replica.0),
+            Self::ClusterCache => Writer::node(o::CLUSTER_CACHE),
+            Self::SyncMark => Writer::node(o::SYNC_MARK),
+            Self::Deleted(column, start) => Writer::node(o::DELETED)
+                .u8(column_number(column))
+                .sized(start),
+
+            Self::Vote(replica) => Writer::log(replica, o::VOTE),
+            Self::Purged(replica) => Writer::log(replica, o::PURGED),
+            Self::LogEntry(replica, index) => Writer::log(replica, o::LOG_ENTRY).u64(index),
+
+            Self::Applied(home) => Writer::state(home, o::APPLIED),
+            Self::RaftState(home) => Writer::state(home, o::RAFT_STATE),
+            Self::User(home, user) => Writer::state(home, o::USER).text(user),
+            Self::Entry(home, user, seq) => Writer::state(home, o::ENTRY).text(user).u64(seq),
+            Self::Expiry(home, due_ms, user) => {
+                Writer::state(home, o::EXPIRY).u64(due_ms).text(user)
+            }
+            Self::SentId(home, sent) => Writer::state(home, o::SENT_ID)
+                .u32(sent.day)
+                .hash(sent.sender)
+                .u32(sent.device.0)
+                .u8(sent.part)
+                .hash(sent.recipient)
+                .text(sent.id),
+            Self::Sender(home, recipient, sender, device) => Writer::state(home, o::SENDER)
+                .hash(recipient)
+                .hash(sender)
+                .u32(device.0),
+            Self::SenderUse(home, sender, device) => Writer::state(home, o::SENDER_USE)
+                .hash(sender)
+                .u32(device.0),
+            Self::ReadMark(home, reader, sender) => {
+                Writer::state(home, o::READ_MARK).text(reader).hash(sender)
+            }
+            Self::Receipt(home, user, revision) => {
+                Writer::state(home, o::RECEIPT).text(user).u64(revision)
+            }
+            Self::ReceiptIndex(home, user, peer, status) => Writer::state(home, o::RECEIPT_INDEX)
+                .text(user)
+                .hash(peer)
+                .status(status),
+            Self::Outbox(home, destination, number) => Writer::state(home, o::OUTBOX)
+                .u32(destination.0)
+                .u64(number),
+            Self::OutboxIndex(home, destination, to, peer, status) => {
+                Writer::state(home, o::OUTBOX_INDEX)
+                    .u32(destination.0)
+                    .hash(to)
+                    .hash(peer)
+                    .status(status)
+            }
+            Self::OutboxHead(home, destination) => {
+                Writer::state(home, o::OUTBOX_HEAD).u32(destination.0)
+            }
+            Self::InboundMark(home, source) => Writer::state(home, o::INBOUND_MARK).u32(source.0),
+            Self::Trim(home, user) => Writer::state(home, o::TRIM).text(user),
+            Self::Cluster(home) => Writer::state(home, o::CLUSTER),
+            Self::QueueShare(home, recipient, sender) => Writer::state(home, o::QUEUE_SHARE)
+                .text(recipient)
+                .hash(sender),
+            Self::AccountRow(home, user) => Writer::state(home, o::ACCOUNT_ROW).text(user),
+            Self::Block(home, user, blocked) => {
+                Writer::state(home, o::BLOCK).text(user).text(blocked)
+            }
+            Self::FormerDevice(home, user, device) => Writer::state(home, o::FORMER_DEVICE)
+                .text(user)
+                .u32(device.0),
+            Self::SignUp(home, user) => Writer::state(home, o::SIGN_UP).hash(user),
+            Self::Job(home, due_ms, number) => Writer::state(home, o::JOB).u64(due_ms).u64(number),
+            Self::FormerAccount(home, user) => Writer::state(home, o::FORMER_ACCOUNT).hash(user),
+            Self::Contact(home, user, contact) => {
+                Writer::state(home, o::CONTACT).text(user).text(contact)
+            }
+            Self::Profile(home, user) => Writer::state(home, o::PROFILE).text(user),
+            Self::Lookups(home, user) => Writer::state(home, o::LOOKUPS).text(user),
+            Self::Topic(home, user, topic) => Writer::state(home, o::TOPIC).text(user).text(topic),
+            Self::Item(home, user, topic, item) => Writer::state(home, o::ITEM)
+                .text(user)
+                .text(topic)
+                .text(item),
+            Self::Group(home, group) => Writer::state(home, o::GROUP).text(group),
+            Self::Member(home, group, number) => {
+                Writer::state(home, o::MEMBER).text(group).u64(number)
+            }
+            Self::GroupTicks(home, group, seq) => {
+                Writer::state(home, o::GROUP_TICKS).text(group).u64(seq)
+            }
+            Self::Media(home, user, id) => Writer::state(home, o::MEDIA).text(user).text(id),
+            Self::Membership(home, user, group) => {
+                Writer::state(home, o::MEMBERSHIP).text(user).text(group)
+            }
+            Self::Text(home, user, conversation, place, is_edit) => Writer::state(home, o::TEXT)
+                .text(user)
+                .hash(conversation)
+                .u64(place)
+                .u8(is_edit.into()),
+            Self::InviterShare(home, user, inviter) => Writer::state(home, o::INVITER_SHARE)
+                .text(user)
+                .hash(inviter),
+            Self::MessageId(home, user, page, conversation, place) => {
+                Writer::state(home, o::MESSAGE_ID)
+                    .text(user)
+                    .u64(page)
+                    .hash(conversation)
+                    .u64(place)
+            }
+            Self::SentFile(home, user, conversation, place) => Writer::state(home, o::SENT_FILE)
+                .text(user)
+                .hash(conversation)
+                .u64(place),
+        }
+        .0
+    }
+
+    /// Decodes a key. Its text borrows from `bytes`.
+    ///
+    /// # Errors
+    /// [`Error::Corrupt`] if they are not a key that [`Key::encode`] makes.
+    pub fn decode(column: Column, bytes: &'a [u8]) -> Result<Self, Error> {
+        let mut reader = Reader(bytes);
+        Self::read(column, &mut reader)
+            .filter(|_| reader.0.is_empty())
+            .ok_or_else(|| not_a(column_what(column)))
+    }
+
+    fn read(column: Column, reader: &mut Reader<'a>) -> Option<Self> {
+        match column {
+            Column::Node => Self::read_node(reader),
+            Column::Log => Self::read_log(reader),
+            Column::State => Self::read_state(reader),
+        }
+    }
+
+    fn read_node(reader: &mut Reader<'a>) -> Option<Self> {
+        Some(match reader.u8()? {
+            ordinal::IDENTITY => Self::Identity,
+            ordinal::PLAN => Self::Plan,
+            ordinal::REPLICA => Self::Replica(ReplicaId(reader.u64()?)),
+            ordinal::CLUSTER_CACHE => Self::ClusterCache,
+            ordinal::SYNC_MARK => Self::SyncMark,
+            ordinal::DELETED => Self::Deleted(reader.column()?, reader.sized()?),
+            _ => return None,
+        })
+    }
+
+    fn read_log(reader: &mut Reader<'a>) -> Option<Self> {
+        let replica = ReplicaId(reader.u64()?);
+        Some(match reader.u8()? {
+            ordinal::VOTE => Self::Vote(replica),
+            ordinal::PURGED => Self::Purged(replica),
+            ordinal::LOG_ENTRY => Self::LogEntry(replica, reader.u64()?),
+            _ => return None,
+        })
+    }
+
+    fn read_state(r: &mut Reader<'a>) -> Option<Self> {
+        let home = Home {
+            replica: ReplicaId(r.u64()?),
+            generation: r.u32()?,
+        };
+        Some(match r.u8()? {
+            ordinal::APPLIED => Self::Applied(home),
+            ordinal::RAFT_STATE => Self::RaftState(home),
+            ordinal::USER => Self::User(home, r.text()?),
+            ordinal::ENTRY => Self::Entry(home, r.text()?, r.u64()?),
+            ordinal::EXPIRY => Self::Expiry(home, r.u64()?, r.text()?),
+            ordinal::SENT_ID => Self::SentId(
+                home,
+                SentId {
+                    day: r.u32()?,
+                    sender: r.hash()?,
+                    device: DeviceId(r.u32()?),
+                    part: r.u8()?,
+                    recipient: r.hash()?,
+                    id: r.text()?,
+                },
+            ),
+            ordinal::SENDER => Self::Sender(home, r.hash()?, r.hash()?, DeviceId(r.u32()?)),
+            ordinal::SENDER_USE => Self::SenderUse(home, r.hash()?, DeviceId(r.u32()?)),
+            ordinal::READ_MARK => Self::ReadMark(home, r.text()?, r.hash()?),
+            ordinal::RECEIPT => Self::Receipt(home, r.text()?, r.u64()?),
+            ordinal::RECEIPT_INDEX => Self::ReceiptIndex(home, r.text()?, r.hash()?, r.status()?),
+            ordinal::OUTBOX => Self::Outbox(home, ShardId(r.u32()?), r.u64()?),
+            ordinal::OUTBOX_INDEX => {
+                Self::OutboxIndex(home, ShardId(r.u32()?), r.hash()?, r.hash()?, r.status()?)
+            }
+            ordinal::OUTBOX_HEAD => Self::OutboxHead(home, ShardId(r.u32()?)),
+            ordinal::INBOUND_MARK => Self::InboundMark(home, ShardId(r.u32()?)),
+            ordinal::TRIM => Self::Trim(home, r.text()?),
+            ordinal::CLUSTER => Self::Cluster(home),
+            ordinal::QUEUE_SHARE => Self::QueueShare(home, r.text()?, r.hash()?),
+            ordinal::ACCOUNT_ROW => Self::AccountRow(home, r.text()?),
+            ordinal::BLOCK => Self::Block(home, r.text()?, r.text()?),
+            ordinal::FORMER_DEVICE => Self::FormerDevice(home, r.text()?, DeviceId(r.u32()?)),
+            ordinal::SIGN_UP => Self::SignUp(home, r.hash()?),
+            ordinal::JOB => Self::Job(home, r.u64()?, r.u64()?),
+            ordinal::FORMER_ACCOUNT => Self::FormerAccount(home, r.hash()?),
+            ordinal::CONTACT => Self::Contact(home, r.text()?, r.text()?),
+            ordinal::PROFILE => Self::Profile(home, r.text()?),
+            ordinal::LOOKUPS => Self::Lookups(home, r.text()?),
+            ordinal::TOPIC => Self::Topic(home, r.text()?, r.text()?),
+            ordinal::ITEM => Self::Item(home, r.text()?, r.text()?, r.text()?),
+            ordinal::GROUP => Self::Group(home, r.text()?),
+            ordinal::MEMBER => Self::Member(home, r.text()?, r.u64()?),
+            ordinal::GROUP_TICKS => Self::GroupTicks(home, r.text()?, r.u64()?),
+            ordinal::MEMBERSHIP => Self::Membership(home, r.text()?, r.text()?),
+            ordinal::MEDIA => Self::Media(home, r.text()?, r.text()?),
+            ordinal::TEXT => Self::Text(home, r.text()?, r.hash()?, r.u64()?, r.flag()?),
+            ordinal::INVITER_SHARE => Self::InviterShare(home, r.text()?, r.hash()?),
+            ordinal::MESSAGE_ID => Self::MessageId(home, r.text()?, r.u64()?, r.hash()?, r.u64()?),
+            ordinal::SENT_FILE => Self::SentFile(home, r.text()?, r.hash()?, r.u64()?),
+            _ => return None,
+        })
+    }
+}
+
+fn column_what(column: Column) -> &'static str {
+    match column {
+        Column::Node => "key of the node column",
+        Column::Log => "key of the log column",
+        Column::State => "key of the state column",
+    }
+}
+
+/// A column's number within a key. Frozen.
+fn column_number(column: Column) -> u8 {
+    match column {
+        Column::Node => 0,
+        Column::Log => 1,
+        Column::State => 2,
+    }
+}
+
+fn not_a(what: &'static str) -> Error {
+    Error::Corrupt {
+        what,
+        detail: "no known layout matches".to_owned(),
+    }
+}
+
+/// The bytes of a key. Two hashes of users, a device id and a UUID fit without an allocation.
+pub type KeyBytes = SmallVec<[u8; 96]>;
+
+/// Builds a key part by part. `ranges` also builds the ends of ranges with it.
+pub(super) struct Writer(KeyBytes);
+
+impl Writer {
+    pub(super) fn node(kind: u8) -> Self {
+        Self(KeyBytes::new()).u8(kind)
+    }
+
+    pub(super) fn log(replica: ReplicaId, kind: u8) -> Self {
+        Self::replica(replica).u8(kind)
+    }
+
+    pub(super) fn state(home: Home, kind: u8) -> Self {
+        Self::home(home).u8(kind)
+    }
+
+    pub(super) fn home(home: Home) -> Self {
+        Self::replica(home.replica).u32(home.generation)
+    }
+
+    pub(super) fn replica(replica: ReplicaId) -> Self {
+        Self(KeyBytes::new()).u64(replica.0)
+    }
+
+    pub(super) fn u8(mut self, number: u8) -> Self {
+        self.0.push(number);
+        self
+    }
+
+    pub(super) fn u32(mut self, number: u32) -> Self {
+        self.0.extend_from_slice(&number.to_be_bytes());
+        self
+    }
+
+    pub(super) fn u64(mut self, number: u64) -> Self {
+        self.0.extend_from_slice(&number.to_be_bytes());
+        self
+    }
+
+    /// Identifiers are checked on input: an identifier with a NUL byte could produce the key of another identifier.
+    pub(super) fn text(mut self, text: &str) -> Self {
+        debug_assert!(!text.contains('\0'), "identifiers hold no NUL");
+        self.0.extend_from_slice(text.as_bytes());
+        self.u8(0)
+    }
+
+    pub(super) fn hash(mut self, user: UserHash) -> Self {
+        self.0.extend_from_slice(&user.0);
+        self
+    }
+
+    /// Any bytes, after their length.
+    fn sized(self, bytes: &[u8]) -> Self {
+        let length = u16::try_from(bytes.len()).expect("keys are short");
+        let mut writer = self;
+        writer.0.extend_from_slice(&length.to_be_bytes());
+        writer.0.extend_from_slice(bytes);
+        writer
+    }
+
+    fn status(self, status: Status) -> Self {
+        let number = u8::try_from(i32::from(status));
+        self.u8(number.expect("the statuses of the wire are numbered below 256"))
+    }
+
+    pub(super) fn finish(self) -> Bytes {
+        Bytes::copy_from_slice(&self.0)
+    }
+}
+
+/// Decodes a key from front to back.
+struct Reader<'a>(&'a [u8]);
+
+impl<'a> Reader<'a> {
+    fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
+        let (head, rest) = self.0.split_first_chunk()?;
+        self.0 = rest;
+        Some(*head)
+    }
+
+    fn u8(&mut self) -> Option<u8> {
+        self.array().map(|[byte]| byte)
+    }
+
+    fn flag(&mut self) -> Option<bool> {
+        let byte = self.u8()?;
+        (byte < 2).then_some(byte == 1)
+    }
+
+    fn u32(&mut self) -> Option<u32> {
+        self.array().map(u32::from_be_bytes)
+    }
+
+    fn u64(&mut self) -> Option<u64> {
+        self.array().map(u64::from_be_bytes)
+    }
+
+    fn text(&mut self) -> Option<&'a str> {
+        let end = self.0.iter().position(|&byte| byte == 0)?;
+        let (text, rest) = self.0.split_at(end);
+        self.0 = &rest[1..];
+        std::str::from_utf8(text).ok()
+    }
+
+    fn hash(&mut self) -> Option<UserHash> {
+        self.array().map(UserHash)
+    }
+
+    fn sized(&mut self) -> Option<&'a [u8]> {
+        let length = self.array().map(u16::from_be_bytes)?;
+        let (bytes, rest) = self.0.split_at_checked(length.into())?;
+        self.0 = rest;
+        Some(bytes)
+    }
+
+    fn column(&mut self) -> Option<Column> {
+        let number = self.u8()?;
+        let mut columns = [Column::Node, Column::Log, Column::State].into_iter();
+        columns.find(|column| column_number(*column) == number)
+    }
+
+    fn status(&mut self) -> Option<Status> {
+        Status::try_from(i32::from(self.u8()?)).ok()
+    }
+}

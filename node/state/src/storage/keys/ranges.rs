@@ -1,0 +1,361 @@
+//! Half-open key ranges for scans, deletions and reclaiming. All are in the state column, except [`replicas`] and
+//! [`deletions`] (node column) and those with `log` in their name.
+
+use std::ops::Range;
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use roost_base::types::{DeviceId, ReplicaId, ShardId, UserHash};
+
+use super::codec::{Writer, ordinal};
+use super::{Home, Key};
+
+/// A replica id and a generation, which stand before the kind.
+const HOME_BYTES: usize = size_of::<u64>() + size_of::<u32>();
+
+/// Node column: every replica that is or was on this node.
+#[must_use]
+pub fn replicas() -> Range<Bytes> {
+    prefix(Writer::node(ordinal::REPLICA))
+}
+
+/// Node column: deleted ranges whose rows may still be in files.
+#[must_use]
+pub fn deletions() -> Range<Bytes> {
+    prefix(Writer::node(ordinal::DELETED))
+}
+
+/// Log column: vote, purge marker and log of a replica.
+#[must_use]
+pub fn replica_log_range(replica: ReplicaId) -> Range<Bytes> {
+    prefix(Writer::replica(replica))
+}
+
+/// Log column: entries with these indexes.
+#[must_use]
+pub fn log_entries(replica: ReplicaId, indexes: Range<u64>) -> Range<Bytes> {
+    Key::LogEntry(replica, indexes.start).encode()..Key::LogEntry(replica, indexes.end).encode()
+}
+
+/// All state of a replica, in all generations.
+#[must_use]
+pub fn replica_state_range(replica: ReplicaId) -> Range<Bytes> {
+    prefix(Writer::replica(replica))
+}
+
+/// All state of a replica in one generation.
+#[must_use]
+pub fn home_range(home: Home) -> Range<Bytes> {
+    prefix(Writer::home(home))
+}
+
+/// Users in order, from the start or after a given user.
+#[must_use]
+pub fn users(home: Home, after: Option<&str>) -> Range<Bytes> {
+    let all = prefix(Writer::state(home, ordinal::USER));
+    match after {
+        Some(user) => behind(Writer::state(home, ordinal::USER).text(user))..all.end,
+        None => all,
+    }
+}
+
+/// Entries of a user with these sequence numbers.
+#[must_use]
+pub fn entries_of(home: Home, user: &str, seqs: Range<u64>) -> Range<Bytes> {
+    Key::Entry(home, user, seqs.start).encode()..Key::Entry(home, user, seqs.end).encode()
+}
+
+/// All entries of a user.
+#[must_use]
+pub fn entries_of_user(home: Home, user: &str) -> Range<Bytes> {
+    prefix(Writer::state(home, ordinal::ENTRY).text(user))
+}
+
+/// Whether a row of this key is set only once and deleted only once: an entry, a receipt or an outbox row. Their numbers
+/// are never used again, and the shard's state machine never overwrites them.
+#[must_use]
+pub fn is_set_once(key: &[u8]) -> bool {
+    let kind = key.get(HOME_BYTES);
+    kind.is_some_and(|kind| [ordinal::ENTRY, ordinal::RECEIPT, ordinal::OUTBOX].contains(kind))
+}
+
+/// The range of all rows that differ from this one only by their number, if the row [is set once](is_set_once): a queue, or
+/// the receipts of a user, or the outbox rows for a destination.
+#[must_use]
+pub fn series_of(key: &Bytes) -> Option<Range<Bytes>> {
+    let start = key.len().checked_sub(size_of::<u64>())?;
+    is_set_once(key).then(|| key.slice(..start)..after(&key[..start]))
+}
+
+/// The range of this key alone, if the key or the value of such a row names a user, and the row may be deleted before the
+/// user's account: a block, a contact, a topic, a published item, a member of a group, a
+/// membership, a file or a job.
+#[must_use]
+pub fn naming_row(key: &Bytes) -> Option<Range<Bytes>> {
+    let kind = key.get(HOME_BYTES)?;
+    let naming = [
+        ordinal::BLOCK,
+        ordinal::CONTACT,
+        ordinal::JOB,
+        ordinal::TOPIC,
+        ordinal::ITEM,
+        ordinal::MEMBER,
+        ordinal::MEMBERSHIP,
+        ordinal::MEDIA,
+    ];
+    naming
+        .contains(kind)
+        .then(|| key.clone()..[&key[..], &[0]].concat().into())
+}
+
+/// Everything that is stored under a user's id. **Each kind of row that belongs to a user must be in this list**: the
+/// erasure of an account deletes these ranges, and an export reads them. The user's own row comes first.
+#[must_use]
+pub fn rows_of_user(home: Home, user: &str) -> [Range<Bytes>; 24] {
+    [
+        ordinal::USER,
+        ordinal::ENTRY,
+        ordinal::READ_MARK,
+        ordinal::RECEIPT,
+        ordinal::RECEIPT_INDEX,
+        ordinal::TRIM,
+        ordinal::QUEUE_SHARE,
+        ordinal::ACCOUNT_ROW,
+        ordinal::BLOCK,
+        ordinal::FORMER_DEVICE,
+        ordinal::CONTACT,
+        ordinal::PROFILE,
+        ordinal::TOPIC,
+        ordinal::ITEM,
+        ordinal::GROUP,
+        ordinal::MEMBER,
+        ordinal::GROUP_TICKS,
+        ordinal::MEMBERSHIP,
+        ordinal::MEDIA,
+        ordinal::TEXT,
+        ordinal::INVITER_SHARE,
+        ordinal::SENT_FILE,
+        ordinal::LOOKUPS,
+        ordinal::MESSAGE_ID,
+    ]
+    .map(|kind| prefix(Writer::state(home, kind).text(user)))
+}
+
+/// Whether a key is the key of a user's own row.
+#[must_use]
+pub fn is_user(key: &[u8]) -> bool {
+    key.get(HOME_BYTES) == Some(&ordinal::USER)
+}
+
+/// All expiry rows and all jobs of the state that holds this key. Their keys begin with a time, and may name any user.
+#[must_use]
+pub fn timed_rows_of_home(key: &[u8]) -> [Range<Bytes>; 2] {
+    [ordinal::EXPIRY, ordinal::JOB].map(|kind| {
+        let start = [&key[..HOME_BYTES], &[kind]].concat();
+        let end = after(&start);
+        start.into()..end
+    })
+}
+
+/// All entries of all users.
+#[must_use]
+pub fn entries_all(home: Home) -> Range<Bytes> {
+    prefix(Writer::state(home, ordinal::ENTRY))
+}
+
+/// Expiry rows due at this time or before.
+#[must_use]
+pub fn expiry_until(home: Home, due_ms: u64) -> Range<Bytes> {
+    let all = prefix(Writer::state(home, ordinal::EXPIRY));
+    match due_ms.checked_add(1) {
+        Some(end) => all.start..Writer::state(home, ordinal::EXPIRY).u64(end).finish(),
+        None => all,
+    }
+}
+
+/// Remembered ids of one day.
+#[must_use]
+pub fn sent_ids_of_day(home: Home, day: u32) -> Range<Bytes> {
+    prefix(Writer::state(home, ordinal::SENT_ID).u32(day))
+}
+
+/// Remembered ids of all days before this one.
+#[must_use]
+pub fn sent_ids_before(home: Home, day: u32) -> Range<Bytes> {
+    let kind = || Writer::state(home, ordinal::SENT_ID);
+    kind().finish()..kind().u32(day).finish()
+}
+
+/// Remembered ids of one sender device that are deleted together.
+#[must_use]
+pub fn sent_ids_of_part(
+    home: Home,
+    day: u32,
+    sender: UserHash,
+    device: DeviceId,
+    part: u8,
+) -> Range<Bytes> {
+    prefix(
+        Writer::state(home, ordinal::SENT_ID)
+            .u32(day)
+            .hash(sender)
+            .u32(device.0)
+            .u8(part),
+    )
+}
+
+/// All sender rows.
+#[must_use]
+pub fn senders(home: Home) -> Range<Bytes> {
+    prefix(Writer::state(home, ordinal::SENDER))
+}
+
+/// The sender rows of all devices of one sender, for one recipient.
+#[must_use]
+pub fn senders_of(home: Home, recipient: UserHash, sender: UserHash) -> Range<Bytes> {
+    let rows = Writer::state(home, ordinal::SENDER);
+    prefix(rows.hash(recipient).hash(sender))
+}
+
+/// The use rows of all sender devices.
+#[must_use]
+pub fn sender_uses(home: Home) -> Range<Bytes> {
+    prefix(Writer::state(home, ordinal::SENDER_USE))
+}
+
+/// Receipts of a user after a revision.
+#[must_use]
+pub fn receipts_of(home: Home, user: &str, after_revision: u64) -> Range<Bytes> {
+    let of_user = || Writer::state(home, ordinal::RECEIPT).text(user);
+    behind(of_user().u64(after_revision))..prefix(of_user()).end
+}
+
+/// Outbox rows for a destination, from this number on.
+#[must_use]
+pub fn outbox_of(home: Home, destination: ShardId, from_number: u64) -> Range<Bytes> {
+    let of_destination = prefix(Writer::state(home, ordinal::OUTBOX).u32(destination.0));
+    Key::Outbox(home, destination, from_number).encode()..of_destination.end
+}
+
+/// The watermark index of the outbox rows for a destination.
+#[must_use]
+pub fn outbox_index_of(home: Home, destination: ShardId) -> Range<Bytes> {
+    prefix(Writer::state(home, ordinal::OUTBOX_INDEX).u32(destination.0))
+}
+
+/// One head for each destination that ever had rows.
+#[must_use]
+pub fn outbox_heads(home: Home) -> Range<Bytes> {
+    prefix(Writer::state(home, ordinal::OUTBOX_HEAD))
+}
+
+/// The number up to which rows are applied, for each source.
+#[must_use]
+pub fn inbound_marks(home: Home) -> Range<Bytes> {
+    prefix(Writer::state(home, ordinal::INBOUND_MARK))
+}
+
+/// Users with entries left to delete.
+#[must_use]
+pub fn trims(home: Home) -> Range<Bytes> {
+    prefix(Writer::state(home, ordinal::TRIM))
+}
+
+/// The users that a user has blocked.
+#[must_use]
+pub fn blocks_of(home: Home, user: &str) -> Range<Bytes> {
+    prefix(Writer::state(home, ordinal::BLOCK).text(user))
+}
+
+/// The contact list of a user.
+#[must_use]
+pub fn contacts_of(home: Home, user: &str) -> Range<Bytes> {
+    prefix(Writer::state(home, ordinal::CONTACT).text(user))
+}
+
+/// The topics that a user publishes.
+#[must_use]
+pub fn topics_of(home: Home, user: &str) -> Range<Bytes> {
+    prefix(Writer::state(home, ordinal::TOPIC).text(user))
+}
+
+/// The groups that a user belongs to.
+#[must_use]
+pub fn memberships_of(home: Home, user: &str) -> Range<Bytes> {
+    prefix(Writer::state(home, ordinal::MEMBERSHIP).text(user))
+}
+
+/// The files of all users, from the start or behind a given one: its user and id.
+#[must_use]
+pub fn media(home: Home, after: Option<(&str, &str)>) -> Range<Bytes> {
+    let all = prefix(Writer::state(home, ordinal::MEDIA));
+    match after {
+        Some((user, id)) => {
+            behind(Writer::state(home, ordinal::MEDIA).text(user).text(id))..all.end
+        }
+        None => all,
+    }
+}
+
+/// The files of a user behind this id.
+#[must_use]
+pub fn media_of(home: Home, user: &str, after: &str) -> Range<Bytes> {
+    let of_user = || Writer::state(home, ordinal::MEDIA).text(user);
+    let all = prefix(of_user());
+    match after {
+        "" => all,
+        id => behind(of_user().text(id))..all.end,
+    }
+}
+
+/// The items of one topic.
+#[must_use]
+pub fn items_of(home: Home, user: &str, topic: &str) -> Range<Bytes> {
+    prefix(Writer::state(home, ordinal::ITEM).text(user).text(topic))
+}
+
+/// The former devices of a user.
+#[must_use]
+pub fn former_devices_of(home: Home, user: &str) -> Range<Bytes> {
+    prefix(Writer::state(home, ordinal::FORMER_DEVICE).text(user))
+}
+
+/// Jobs due at this time or before.
+#[must_use]
+pub fn jobs_until(home: Home, due_ms: u64) -> Range<Bytes> {
+    let all = prefix(Writer::state(home, ordinal::JOB));
+    match due_ms.checked_add(1) {
+        Some(end) => all.start..Writer::state(home, ordinal::JOB).u64(end).finish(),
+        None => all,
+    }
+}
+
+/// Everything that starts with these bytes.
+fn prefix(start: Writer) -> Range<Bytes> {
+    let start = start.finish();
+    let end = after(&start);
+    start..end
+}
+
+/// The first key after everything that starts with these bytes.
+fn after(start: &[u8]) -> Bytes {
+    match start.iter().rposition(|&byte| byte != u8::MAX) {
+        Some(last) => {
+            let mut end = BytesMut::from(&start[..=last]);
+            end[last] += 1;
+            end.freeze()
+        }
+        None => behind_all(),
+    }
+}
+
+/// The first possible key after this one.
+fn behind(key: Writer) -> Bytes {
+    key.u8(0).finish()
+}
+
+/// Greater than every key, because the kind's ordinal is never 0xff.
+fn behind_all() -> Bytes {
+    let mut end = BytesMut::new();
+    end.put_bytes(u8::MAX, 16);
+    end.freeze()
+}

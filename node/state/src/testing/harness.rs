@@ -1,0 +1,442 @@
+//! A shard on a store in memory, and short functions that build commands.
+
+use bytes::Bytes;
+use prost::Message as _;
+use roost_base::auth::ClusterSecret;
+use roost_base::types::{ReplicaId, ShardId};
+use roost_proto::storage::*;
+use roost_proto::v1::{Code, Cursor, Error, Kind, Receipt, SendAnswer, Status};
+
+use crate::shard::read::Reader;
+use crate::shard::{BatchOutcome, Effects, Leap, Machine, Txn, UserShard};
+use crate::storage::keys::{Home, home_range};
+use crate::storage::memory::MemoryStore;
+use crate::storage::{Batch as Writes, Column, Read as _, Store};
+
+pub const HOME: Home = Home {
+    replica: ReplicaId(7),
+    generation: 1,
+};
+/// A Tuesday noon.
+pub const NOON_MS: u64 = 20_000 * 86_400_000 + 43_200_000;
+pub const DAY_MS: u64 = 86_400_000;
+pub const TTL_MS: u64 = 30 * DAY_MS;
+pub const GROUP: &str = "group.friends";
+
+pub struct Shard {
+    pub store: MemoryStore,
+    pub machine: UserShard,
+    pub limits: Limits,
+    pub now_ms: u64,
+    /// How far `now_ms` is ahead of the time that clients are told.
+    pub ahead_ms: u64,
+    pub effects: Effects,
+    /// A store on disk that gets the same writes.
+    pub disk: Option<std::sync::Arc<dyn Store>>,
+}
+
+impl Shard {
+    /// The only shard, with Alice (one device) and Bob (one device).
+    pub fn new() -> Self {
+        let mut shard = Self::empty();
+        shard.add("alice", "phone");
+        shard.add("bob", "phone");
+        shard
+    }
+
+    pub fn empty() -> Self {
+        Self {
+            store: MemoryStore::new(),
+            machine: UserShard {
+                shard: ShardId(0),
+                shards: 1,
+                secret: ClusterSecret::default(),
+            },
+            limits: limits(),
+            now_ms: NOON_MS,
+            ahead_ms: 0,
+            effects: Effects::default(),
+            disk: None,
+        }
+    }
+
+    pub fn apply(&mut self, commands: Vec<command::Command>) -> Vec<Outcome> {
+        let batch = Batch {
+            time_ms: self.now_ms,
+            ahead_ms: self.ahead_ms,
+            limits: Some(self.limits),
+            feature_level: 1,
+            commands: commands
+                .into_iter()
+                .map(|command| Command {
+                    command: Some(command),
+                })
+                .collect(),
+        };
+        let mut txn = Txn::new(&self.store, HOME);
+        let BatchOutcome { outcomes, effects } = self.machine.apply(&mut txn, &batch).unwrap();
+        let writes = Writes(txn.into_ops());
+        if let Some(disk) = &self.disk {
+            disk.write(writes.clone()).unwrap();
+        }
+        self.store.write(writes).unwrap();
+        self.effects = effects;
+        assert_eq!(outcomes.len(), batch.commands.len());
+        outcomes
+    }
+
+    pub fn one(&mut self, command: command::Command) -> outcome::Outcome {
+        self.apply(vec![command]).remove(0).outcome.unwrap()
+    }
+
+    pub fn add(&mut self, user: &str, name: &str) -> outcome::Outcome {
+        self.one(add(user, name))
+    }
+
+    pub fn send(&mut self, send: Send) -> Vec<SendAnswer> {
+        match self.one(command::Command::Send(send)) {
+            outcome::Outcome::Send(outcome) => outcome.answers,
+            other => panic!("not a send's outcome: {other:?}"),
+        }
+    }
+
+    /// Sends one message and gives its status, or the refusal's code.
+    pub fn say(&mut self, from: &str, to: &str, item: SendItem) -> Result<Status, Code> {
+        let send = Send {
+            from: from.into(),
+            device: 1,
+            to: to.into(),
+            items: vec![item],
+            ..Send::default()
+        };
+        verdict(&self.send(send)[0])
+    }
+
+    pub fn ack(&mut self, user: &str, device: u32, seq: u64) -> Result<(u64, bool), Code> {
+        match self.one(ack(user, device, 1, seq)) {
+            outcome::Outcome::Ack(ack) => Ok((ack.cursor.unwrap().seq, ack.more)),
+            outcome::Outcome::Refused(error) => Err(error.code()),
+            other => panic!("not an ack's outcome: {other:?}"),
+        }
+    }
+
+    /// Applies a command that is answered with `Done` or a refusal.
+    pub fn done(&mut self, command: command::Command) -> Result<bool, Code> {
+        match self.one(command) {
+            outcome::Outcome::Done(done) => Ok(done.more),
+            outcome::Outcome::Refused(error) => Err(error.code()),
+            other => panic!("neither done nor refused: {other:?}"),
+        }
+    }
+
+    /// Delivers all outbox rows to this same shard, as the leader's pumps do.
+    pub fn pump(&mut self) {
+        self.carry(ShardId(0));
+        self.carry(ShardId(0).copies());
+    }
+
+    /// As [`Shard::pump`], until nothing is left. Returns the bytes of all rows on their way.
+    pub fn settle(&mut self) -> usize {
+        let mut bytes = 0;
+        loop {
+            let waiting = [ShardId(0), ShardId(0).copies()].map(|outbox| self.outbox_of(outbox));
+            let waiting = waiting.iter().flatten();
+            let sizes = waiting.map(|(_, item)| item.encoded_len());
+            match sizes.sum() {
+                0 => return bytes,
+                more => bytes += more,
+            }
+            self.pump();
+        }
+    }
+
+    /// Does the jobs that are due, as the leader does.
+    pub fn run_jobs(&mut self) {
+        let due = self.read().due_jobs(self.now_ms, None, 99).unwrap();
+        let jobs = due.into_iter().map(|(id, _)| id).collect();
+        let run = command::Command::RunJob(RunJob { jobs });
+        assert_eq!(self.done(run), Ok(false));
+    }
+
+    fn carry(&mut self, outbox: ShardId) {
+        let items = self.outbox_of(outbox);
+        let Some(last) = items.last().map(|(number, _)| *number) else {
+            return;
+        };
+        self.one(inbound(outbox, items));
+        let trim = OutboxTrim {
+            destination: outbox.0,
+            number: last,
+        };
+        assert_eq!(self.done(command::Command::OutboxTrim(trim)), Ok(false));
+    }
+
+    /// Lets time pass while the shard has a leader, which proposes a batch now and then.
+    pub fn pass_days(&mut self, days: u64) {
+        for _ in 0..days {
+            self.now_ms += DAY_MS;
+            self.apply(Vec::new());
+        }
+    }
+
+    /// Sweeps until nothing is left.
+    pub fn sweep(&mut self) {
+        while self.done(command::Command::SweepIds(SweepIds {})) == Ok(true) {}
+    }
+
+    pub fn receipts(&self, name: &str) -> Vec<Receipt> {
+        let read = self.read().receipts(name, 0, usize::MAX, u64::MAX);
+        read.unwrap().receipts
+    }
+
+    /// The receipts that wait in the outbox.
+    pub fn outbox(&self) -> Vec<(u64, OutboxItem)> {
+        self.outbox_of(ShardId(0))
+    }
+
+    pub fn outbox_of(&self, outbox: ShardId) -> Vec<(u64, OutboxItem)> {
+        let items = self.read().outbox(outbox, 1, usize::MAX, u64::MAX);
+        items.unwrap()
+    }
+
+    pub fn read(&self) -> Reader<'_> {
+        Reader::new(&self.store, HOME)
+    }
+
+    pub fn user(&self, name: &str) -> User {
+        self.read().user(name).unwrap().unwrap()
+    }
+
+    pub fn seqs(&self, name: &str) -> Vec<u64> {
+        let slice = self.read().entries(name, 1, usize::MAX, u64::MAX).unwrap();
+        slice.entries.into_iter().map(|(seq, _)| seq).collect()
+    }
+
+    /// The store as it is now.
+    pub fn copy(&self) -> MemoryStore {
+        let store = MemoryStore::new();
+        let mut rows = Writes::default();
+        for (key, value) in self.rows() {
+            rows.put(Column::State, key, value);
+        }
+        store.write(rows).unwrap();
+        store
+    }
+
+    /// All commands since `left` are lost with most replicas, and the shard is recovered.
+    pub fn continue_from(&mut self, left: MemoryStore) {
+        self.store = left;
+        self.renumber();
+    }
+
+    /// What a recovery does.
+    pub fn renumber(&mut self) {
+        self.leap(Leap::recovery(0));
+    }
+
+    pub fn leap(&mut self, leap: Leap) {
+        let mut after = None;
+        loop {
+            let mut txn = Txn::new(&self.store, HOME);
+            after = self
+                .machine
+                .renumber(&mut txn, leap, after.as_deref())
+                .unwrap();
+            let writes = Writes(txn.into_ops());
+            self.store.write(writes).unwrap();
+            if after.is_none() {
+                return;
+            }
+        }
+    }
+
+    pub fn rows(&self) -> Vec<(Bytes, Bytes)> {
+        let rows = self.store.scan(Column::State, home_range(HOME));
+        rows.collect::<Result<_, _>>().unwrap()
+    }
+}
+
+/// Outbox rows as their destination gets them.
+pub fn inbound(outbox: ShardId, rows: Vec<(u64, OutboxItem)>) -> command::Command {
+    let items = rows.into_iter().map(|(number, item)| InboundItem {
+        number,
+        item: Some(item),
+    });
+    command::Command::Inbound(Inbound {
+        source: outbox.0,
+        items: items.collect(),
+    })
+}
+
+pub fn limits() -> Limits {
+    Limits {
+        queue_entries_max: 100_000,
+        queue_bytes_max: 64 << 20,
+        dedup_window_ms: 7 * DAY_MS,
+        sender_ids_max: 100_000,
+        chains_max: 16,
+        devices_max: 10,
+        outbox_rows_max: 100_000,
+        receipt_bytes_max: 1 << 20,
+        receipt_age_max_ms: 30 * DAY_MS,
+        device_idle_max_ms: 30 * DAY_MS,
+        texts_per_day_max: 1000,
+        media_bytes_max: 200_000,
+    }
+}
+
+/// The n-th message of chain 1, with id `m<n>`.
+pub fn item(position: u64) -> SendItem {
+    SendItem {
+        id: format!("m{position}"),
+        chain: 1,
+        position,
+        kind: Kind::Text.into(),
+        body: Bytes::from_static(b"hello"),
+        sent_at_ms: NOON_MS,
+        ttl_ms: TTL_MS,
+        ..SendItem::default()
+    }
+}
+
+pub fn add(user: &str, name: &str) -> command::Command {
+    command::Command::AddDevice(AddDevice {
+        user: user.into(),
+        name: name.into(),
+        key_hash: Bytes::copy_from_slice(name.as_bytes()),
+        ..AddDevice::default()
+    })
+}
+
+pub fn remove_device(user: &str, name: &str) -> command::Command {
+    command::Command::RemoveDevice(RemoveDevice {
+        user: user.into(),
+        name: name.into(),
+        ..RemoveDevice::default()
+    })
+}
+
+pub fn remove_account(user: &str) -> command::Command {
+    command::Command::RemoveAccount(RemoveAccount {
+        user: user.into(),
+        ..RemoveAccount::default()
+    })
+}
+
+pub fn ack(user: &str, device: u32, incarnation: u64, seq: u64) -> command::Command {
+    command::Command::Ack(Ack {
+        user: user.into(),
+        device,
+        cursor: Some(Cursor { incarnation, seq }),
+    })
+}
+
+pub fn read(user: &str, device: u32, from: &str, seq: u64) -> command::Command {
+    command::Command::Read(Read {
+        user: user.into(),
+        device,
+        from: from.into(),
+        up_to: at(seq),
+        ..Read::default()
+    })
+}
+
+pub fn in_group(group: &str, by: &str, action: change_group::Action) -> command::Command {
+    command::Command::ChangeGroup(ChangeGroup {
+        group: group.into(),
+        by: by.into(),
+        action: Some(action),
+    })
+}
+
+/// Creates a group with the name "Friends".
+pub fn create_group(group: &str, by: &str, add: &[&str]) -> command::Command {
+    let edit = GroupEdit {
+        name: "Friends".into(),
+        add: add.iter().map(ToString::to_string).collect(),
+        ..GroupEdit::default()
+    };
+    in_group(group, by, change_group::Action::Create(edit))
+}
+
+/// A read mark of a member: up to `seq` in the member's queue, and up to `place` in [`GROUP`].
+pub fn read_in_group(user: &str, seq: u64, place: u64) -> command::Command {
+    command::Command::Read(Read {
+        user: user.into(),
+        device: 1,
+        from: GROUP.into(),
+        up_to: at(seq),
+        place: at(place),
+        copies: true,
+    })
+}
+
+pub fn at(seq: u64) -> Option<Cursor> {
+    Some(Cursor {
+        incarnation: 1,
+        seq,
+    })
+}
+
+pub fn receipt_ack(user: &str, device: u32, revision: u64) -> command::Command {
+    command::Command::ReceiptAck(ReceiptAck {
+        user: user.into(),
+        device,
+        revision,
+    })
+}
+
+pub fn expire(users: &[&str]) -> command::Command {
+    command::Command::Expire(Expire {
+        users: users.iter().map(|&user| user.into()).collect(),
+    })
+}
+
+pub fn verdict(answer: &SendAnswer) -> Result<Status, Code> {
+    match &answer.error {
+        Some(error) => Err(Error::code(error)),
+        None => Ok(answer.status()),
+    }
+}
+
+pub fn receipt(item: OutboxItem) -> Receipt {
+    match item.content {
+        Some(outbox_item::Content::Receipt(receipt)) => receipt,
+        other => panic!("not a receipt: {other:?}"),
+    }
+}
+
+/// An outbox row: (to, status, up_to_seq, expired).
+pub type ReceiptSummary = (String, Status, u64, Vec<(u64, u64)>);
+
+pub fn owed(shard: &Shard) -> Vec<ReceiptSummary> {
+    let items = shard.outbox().into_iter();
+    items
+        .map(|(_, item)| {
+            let (to, receipt) = (item.to.clone(), receipt(item));
+            let expired = receipt.exactly.iter().map(|r| (r.first, r.last)).collect();
+            (to, receipt.status(), receipt.up_to_seq, expired)
+        })
+        .collect()
+}
+
+pub fn delivered(to: &str, up_to: u64) -> ReceiptSummary {
+    (to.into(), Status::Delivered, up_to, vec![])
+}
+
+pub fn expired(to: &str, ranges: &[(u64, u64)]) -> ReceiptSummary {
+    (to.into(), Status::Expired, 0, ranges.to_vec())
+}
+
+pub fn fill(shard: &mut Shard, positions: std::ops::RangeInclusive<u64>) {
+    let send = Send {
+        from: "alice".into(),
+        device: 1,
+        to: "bob".into(),
+        items: positions.map(item).collect(),
+        ..Send::default()
+    };
+    for answer in shard.send(send) {
+        assert_eq!(verdict(&answer), Ok(Status::Accepted));
+    }
+}

@@ -1,0 +1,89 @@
+//! Test fixtures, also for the crates above this one (feature `test-util`).
+
+#![allow(clippy::new_without_default, clippy::unwrap_used, missing_docs)]
+
+pub mod erasure;
+pub mod harness;
+
+use roost_base::types::{NodeId, ShardId};
+use roost_proto::storage::{AddDevice, Limits, Send, SendItem, command};
+use roost_proto::v1::Kind;
+
+/// The only shard.
+pub const SHARD: ShardId = ShardId(0);
+/// Noon on 2024-10-04 (UTC).
+pub const NOON_MS: u64 = 20_000 * 86_400_000 + 43_200_000;
+
+/// Runs `work`. `cargo xtask counts` counts the instructions of this function only.
+#[inline(never)]
+pub fn count_instructions<T>(work: impl FnOnce() -> T) -> T {
+    work()
+}
+
+/// Returns the seed of this test run, for randomized tests that do not use proptest. It is 0
+/// unless the environment overrides it, as `cargo xtask test --full` does.
+#[expect(clippy::disallowed_methods, reason = "only tests call this")]
+pub fn seed() -> u64 {
+    std::env::var("PROPTEST_RNG_SEED").map_or(0, |seed| seed.parse().expect("a numeric seed"))
+}
+
+/// Goal: property tests never draw a seed of their own, which would make a run unrepeatable.
+#[test]
+fn property_tests_use_the_seed_of_the_run() {
+    use proptest::test_runner::{Config, RngSeed};
+    assert_eq!(Config::default().rng_seed, RngSeed::Fixed(seed()));
+}
+
+/// A node by its number.
+pub fn node(number: u8) -> NodeId {
+    NodeId::from_random([number; 16])
+}
+
+/// Limits that no test reaches.
+pub fn limits() -> Limits {
+    Limits {
+        queue_entries_max: 1_000,
+        queue_bytes_max: 1 << 20,
+        dedup_window_ms: 7 * 86_400_000,
+        sender_ids_max: 1_000,
+        chains_max: 16,
+        devices_max: 8,
+        outbox_rows_max: 1_000,
+        receipt_bytes_max: 1 << 20,
+        receipt_age_max_ms: 30 * 86_400_000,
+        device_idle_max_ms: 30 * 86_400_000,
+        texts_per_day_max: 1_000,
+        media_bytes_max: 200_000,
+    }
+}
+
+/// Adds a user's device.
+pub fn add(user: &str) -> command::Command {
+    command::Command::AddDevice(AddDevice {
+        user: user.to_owned(),
+        name: "phone".to_owned(),
+        key_hash: bytes::Bytes::new(),
+        ..AddDevice::default()
+    })
+}
+
+/// Messages of 10 bytes from Alice's first device, at these positions of chain 1.
+pub fn messages(to: &str, positions: std::ops::RangeInclusive<u64>) -> command::Command {
+    let items = positions.map(|position| SendItem {
+        id: format!("m{position}"),
+        chain: 1,
+        position,
+        kind: Kind::Data.into(),
+        body: bytes::Bytes::from_static(b"ten bytes!"),
+        sent_at_ms: NOON_MS,
+        ttl_ms: 86_400_000,
+        ..SendItem::default()
+    });
+    command::Command::Send(Send {
+        from: "alice".to_owned(),
+        device: 1,
+        to: to.to_owned(),
+        items: items.collect(),
+        ..Send::default()
+    })
+}

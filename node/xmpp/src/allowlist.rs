@@ -1,0 +1,165 @@
+//! What clients may send each other through the server: elements that only speak for their sender.
+//!
+//! All others are left out, because an app may take them for words of a server or a room: that a moderator has removed a message, that it
+//! was sent earlier, or by somebody else. So a new element passes only once it has its place here.
+
+use crate::xml::Element;
+use crate::{ns, xml};
+
+/// In messages.
+const IN_MESSAGES: [&str; 34] = [
+    // Links and files (XEP-0066, 0231, 0264, 0446, 0447, 0449).
+    ns::OUT_OF_BAND,
+    ns::FILE_SHARING,
+    ns::FILE,
+    ns::HASHES,
+    ns::URL_DATA,
+    "urn:xmpp:bob",
+    "urn:xmpp:stickers:0",
+    "urn:xmpp:thumbs:1",
+    // About earlier messages of the sender, or what to show instead (XEP-0308, 0422, 0424, 0428, 0444, 0461).
+    ns::CORRECTIONS,
+    ns::FALLBACK,
+    ns::REACTIONS,
+    ns::REPLIES,
+    ns::RETRACTIONS,
+    "urn:xmpp:fasten:0",
+    "urn:xmpp:message-retract:0",
+    // Proposed answers, and the chosen one (XEP-0439).
+    "urn:xmpp:tmp:quick-response",
+    // How a text looks (XEP-0301, 0372, 0382, 0393, 0394).
+    "urn:xmpp:markup:0",
+    "urn:xmpp:reference:0",
+    "urn:xmpp:rtt:0",
+    "urn:xmpp:spoiler:0",
+    "urn:xmpp:styling:0",
+    // Encryption (XEP-0027, 0373, 0380, 0384).
+    "eu.siacs.conversations.axolotl",
+    "jabber:x:encrypted",
+    SIGNED,
+    "urn:xmpp:eme:0",
+    "urn:xmpp:omemo:1",
+    "urn:xmpp:omemo:2",
+    "urn:xmpp:openpgp:0",
+    // Calls (XEP-0167, 0353, 0482).
+    ns::CALLS,
+    JINGLE,
+    "http://gultsch.de/xmpp/drafts/omemo/dlts-srtp-verification",
+    "urn:xmpp:call-invites:0",
+    "urn:xmpp:call-message:1",
+    "urn:xmpp:jingle:apps:rtp:1",
+];
+
+/// In presences: what a client can do, and since when it is idle (XEP-0027, 0115, 0172, 0319, 0390).
+const IN_PRESENCES: [&str; 6] = [
+    ns::CAPABILITIES,
+    ns::HASHES,
+    SIGNED,
+    "http://jabber.org/protocol/nick",
+    "urn:xmpp:caps",
+    "urn:xmpp:idle:1",
+];
+
+/// What one client may ask another: calls and files, and what it is (XEP-0012, 0030, 0047, 0065, 0092, 0166, 0199, 0202, 0231).
+const IN_QUERIES: [&str; 10] = [
+    JINGLE,
+    ns::DISCO_INFO,
+    ns::DISCO_ITEMS,
+    ns::LAST_SEEN,
+    ns::PING,
+    "http://jabber.org/protocol/bytestreams",
+    "http://jabber.org/protocol/ibb",
+    "jabber:iq:version",
+    "urn:xmpp:bob",
+    "urn:xmpp:time",
+];
+
+const JINGLE: &str = "urn:xmpp:jingle:1";
+const SIGNED: &str = "jabber:x:signed";
+
+/// Whether an element is passed on in messages, with those within it that are.
+pub(crate) fn in_message(element: &Element) -> bool {
+    match element.namespace() {
+        ns::CLIENT => ["body", "subject", "thread"].contains(&element.name()),
+        namespace => IN_MESSAGES.contains(&namespace),
+    }
+}
+
+/// The same for messages in rooms, where a subject without a text would be the room's new subject (XEP-0045, section 8.1).
+pub(crate) fn in_room(element: &Element) -> bool {
+    in_message(element) && !element.is(ns::CLIENT, "subject")
+}
+
+/// The same for presences.
+pub(crate) fn in_presence(element: &Element) -> bool {
+    IN_PRESENCES.contains(&element.namespace())
+}
+
+/// Whether one client may ask another this, or answer with it.
+pub(crate) fn in_query(element: &Element) -> bool {
+    element.is(ns::CLIENT, "error") || IN_QUERIES.contains(&element.namespace())
+}
+
+/// Those of these elements that are passed on, in an element that only holds them together. Empty if there are none.
+pub(crate) fn pack<'e>(
+    elements: impl Iterator<Item = &'e Element>,
+    is_harmless: fn(&Element) -> bool,
+) -> String {
+    let mut all = Element::new(ns::CLIENT, "payload").holding_all(elements.cloned());
+    all.keep(is_harmless);
+    let first = all.children().next();
+    first.map(|_| all.to_xml()).unwrap_or_default()
+}
+
+/// The elements of a payload. Its sender has vouched for nothing: he may have used a native client.
+pub(crate) fn unpack(
+    payload: &str,
+    is_harmless: fn(&Element) -> bool,
+    bytes_max: usize,
+) -> Vec<Element> {
+    let Ok(mut payload) = xml::parse(payload, bytes_max) else {
+        return Vec::new();
+    };
+    payload.keep(is_harmless);
+    payload.children().cloned().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn passed(content: &str) -> String {
+        let payload = format!("<payload xmlns='jabber:client'>{content}</payload>");
+        let elements = unpack(&payload, in_message, 10_000);
+        let mut text = String::new();
+        for element in elements {
+            element.write(ns::CLIENT, &mut text);
+        }
+        text
+    }
+
+    /// Goal: no member of a group can speak for its room, and no user for a server. Method: elements by which they speak, alone and within
+    /// others, and one that nobody knows.
+    #[test]
+    fn only_known_elements_pass() {
+        let retract = "<retract xmlns='urn:xmpp:message-retract:1' id='1.2'/>";
+        assert_eq!(passed(retract), retract);
+        let moderated = "<moderated xmlns='urn:xmpp:message-moderate:1'/>";
+        let within = retract.replace("/>", &format!(">{moderated}</retract>"));
+        assert_eq!(passed(&within), retract);
+        for forged in [
+            moderated,
+            "<sent xmlns='urn:xmpp:carbons:2'/>",
+            "<result xmlns='urn:xmpp:mam:2'/>",
+            "<delay xmlns='urn:xmpp:delay' stamp='1970-01-01T00:00:00Z'/>",
+            "<stanza-id xmlns='urn:xmpp:sid:0' id='1.1' by='a@b'/>",
+            "<displayed xmlns='urn:xmpp:chat-markers:0' id='a'/>",
+            "<x xmlns='http://jabber.org/protocol/muc#user'><status code='104'/></x>",
+            "<event xmlns='http://jabber.org/protocol/pubsub#event'/>",
+            "<error type='cancel'/>",
+            "<future xmlns='urn:xmpp:future:0'/>",
+        ] {
+            assert_eq!(passed(forged), "", "{forged}");
+        }
+    }
+}

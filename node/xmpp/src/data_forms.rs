@@ -1,0 +1,33 @@
+//! Data forms (XEP-0004).
+
+use crate::ns;
+use crate::xml::Element;
+
+/// A form of this type (`form` or `result`), whose first field is its `FORM_TYPE`.
+pub(crate) fn form<'a>(
+    kind: &str,
+    fields: impl IntoIterator<Item = (&'static str, &'a str)>,
+) -> Element {
+    let fields = fields.into_iter().map(|(name, value)| {
+        let field = Element::new(ns::FORMS, "field")
+            .with("var", name)
+            .holding(Element::new(ns::FORMS, "value").saying(value));
+        // Clients ignore a form whose type is not hidden (XEP-0068, section 4.3).
+        match name {
+            "FORM_TYPE" => field.with("type", "hidden"),
+            _ => field,
+        }
+    });
+    Element::new(ns::FORMS, "x")
+        .with("type", kind)
+        .holding_all(fields)
+}
+
+/// The fields of a form, each with its first value.
+pub(crate) fn fields(form: &Element) -> impl Iterator<Item = (&str, String)> {
+    form.children().map(|field| {
+        let value = field.child(ns::FORMS, "value").map(Element::text);
+        let name = field.attribute("var").unwrap_or_default();
+        (name, value.unwrap_or_default())
+    })
+}

@@ -1,0 +1,63 @@
+//! Reads any bytes as a client's stream, and translates its messages.
+
+use bytes::BytesMut;
+use roost_proto::v1::{Envelope, Reference};
+
+use crate::iq::Asks;
+use crate::messages::Said;
+use crate::xml::{Item, Reader};
+use crate::{iq, messages, xml};
+
+const BYTES_MAX: usize = 4096;
+
+/// Reads a stream. Its messages arrive at another client as well-formed XML.
+///
+/// # Panics
+/// When a message cannot be read by the other client.
+pub fn xmpp_stream(input: &[u8]) {
+    let (mut reader, mut input) = (Reader::of_stream(BYTES_MAX), BytesMut::from(input));
+    while let Ok(Some(item)) = reader.next(&mut input) {
+        let Item::Element(element) = item else {
+            continue;
+        };
+        let again = xml::parse(&element.to_xml(), usize::MAX);
+        assert_eq!(again.as_ref(), Ok(&element), "an element changes");
+        if let Some(question) = element.children().next().filter(|_| element.name() == "iq") {
+            for whom in [Asks::Account, Asks::Other("c@d"), Asks::Room("e@f")] {
+                iq::read(question, "set", whom, "a@b");
+                iq::read(question, "get", whom, "a@b");
+            }
+        }
+        if let Said::Message(message) = messages::read(&element, Some(Reference::default())) {
+            let envelope = Envelope {
+                id: message.id,
+                kind: message.kind.into(),
+                body: message.body.into(),
+                ..Envelope::default()
+            };
+            let came = messages::message(&envelope, "a@b", "c@d/e", BYTES_MAX);
+            let text = came.map(|came| came.to_xml()).unwrap_or_default();
+            assert!(xml::parse(&text, usize::MAX).is_ok(), "{text}");
+        }
+    }
+}
+
+/// Valid inputs.
+#[must_use]
+pub fn xmpp_streams() -> Vec<Vec<u8>> {
+    const HEADER: &str = "<?xml version='1.0'?><stream:stream to='localhost' version='1.0' xmlns='jabber:client' \
+                          xmlns:stream='http://etherx.jabber.org/streams'>";
+    let elements = [
+        "<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' mechanism='PLAIN'>AGEAYg==</auth>",
+        "<message type='chat' to='a@b/c' id='0123456789abcdef' xml:lang='en'><body>a &lt; b &#x1f600;</body>\
+         <x:y xmlns:x='urn:x' x:z='1'><![CDATA[<b>]]></x:y><origin-id xmlns='urn:xmpp:sid:0' id='o'/></message>",
+        "<message type='chat' id='2'><body>a b</body><reply xmlns='urn:xmpp:reply:0' id='1'/>\
+         <fallback xmlns='urn:xmpp:fallback:0' for='urn:xmpp:reply:0'><body start='0' end='2'/></fallback></message>",
+        "<iq type='get' id='1'><query xmlns='http://jabber.org/protocol/disco#info'/></iq> </stream:stream>",
+        "<iq type='set' id='2'><pubsub xmlns='http://jabber.org/protocol/pubsub'><publish node='a'><item id='b'>\
+         <c xmlns='d'/></item></publish><publish-options><x xmlns='jabber:x:data'><field var='pubsub#access_model'>\
+         <value>open</value></field></x></publish-options></pubsub></iq>",
+    ];
+    let streams = elements.map(|element| format!("{HEADER}{element}").into_bytes());
+    streams.to_vec()
+}

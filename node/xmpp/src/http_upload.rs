@@ -1,0 +1,170 @@
+//! Files of XMPP clients, which upload and download without a login, at links (XEP-0363); and the files of native clients, which they
+//! see as such links (XEP-0066 and 0447). Native clients see the files of XMPP clients as their own.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use percent_encoding::percent_decode_str;
+use prost::Message as _;
+use roost_base::types::UserId;
+use roost_client::Kind;
+use roost_messaging::accounts::Identity;
+use roost_messaging::media::{NewFile, Purpose};
+use roost_proto::v1::{Envelope, File, Stanza};
+
+use crate::context::{Failure, Xmpp, failure};
+use crate::messages::Outgoing;
+use crate::xml::Element;
+use crate::{allowlist, data_forms, ns};
+
+/// Returns the description of the upload service (XEP-0363, section 3).
+pub(crate) fn service(bytes_max: u64) -> Element {
+    let identity = Element::new(ns::DISCO_INFO, "identity")
+        .with("category", "store")
+        .with("type", "file");
+    let bytes_max = bytes_max.to_string();
+    let limits = [("FORM_TYPE", ns::UPLOAD), ("max-file-size", &bytes_max)];
+    Element::new(ns::DISCO_INFO, "query")
+        .holding(identity)
+        .holding(Element::new(ns::DISCO_INFO, "feature").with("var", ns::UPLOAD))
+        .holding(data_forms::form("result", limits))
+}
+
+/// Names a place for a new file.
+pub(crate) async fn slot(
+    xmpp: &Xmpp,
+    by: &Identity,
+    request: &Element,
+) -> Result<Element, Failure> {
+    let media = xmpp.gate.media().ok_or_else(|| {
+        let why = "the node waits for its cluster";
+        ("resource-constraint", why.to_owned())
+    })?;
+    let field = |name| request.attribute(name).unwrap_or_default();
+    let size = field("size").parse().map_err(|_| {
+        let why = "the request needs a size";
+        ("bad-request", why.to_owned())
+    })?;
+    let new = NewFile {
+        size,
+        kind: field("content-type").to_owned(),
+        ..NewFile::default()
+    };
+    // The app may keep no copy, but show the link. So its device has not released the file, as a native one would have.
+    let id = media.begin_for_link(by, new).await.map_err(failure)?;
+    let url = |purpose| {
+        let link = media.link(by.user.as_str(), &id, purpose, field("filename"));
+        format!("{}{link}", xmpp.gate.context.config.web_url())
+    };
+    let place = |name, purpose| Element::new(ns::UPLOAD, name).with("url", url(purpose));
+    Ok(Element::new(ns::UPLOAD, "slot")
+        .holding(place("put", Purpose::Upload))
+        .holding(place("get", Purpose::Download)))
+}
+
+/// Adds what native clients need to a message that links to an upload of its sender, and lets the recipient read the file. If that is
+/// not possible, for instance because the file was sent to somebody else before, native clients show the link.
+pub(crate) async fn attach(
+    xmpp: &Xmpp,
+    by: &Identity,
+    to: &UserId,
+    message: &Element,
+    outgoing: Outgoing,
+) -> Outgoing {
+    let link = message.child(ns::OUT_OF_BAND, "x");
+    let Some(link) = link.and_then(|link| link.child(ns::OUT_OF_BAND, "url")) else {
+        return outgoing;
+    };
+    // Boxed, because most messages need none of its room.
+    let sharing = Box::pin(share(xmpp, by, to, message, link.text()));
+    let Some(file) = sharing.await else {
+        return outgoing;
+    };
+    let stanza = Stanza {
+        file: Some(file),
+        ..Stanza::decode(&outgoing.body[..]).unwrap_or_default()
+    };
+    Outgoing {
+        body: stanza.encode_to_vec(),
+        ..outgoing
+    }
+}
+
+async fn share(
+    xmpp: &Xmpp,
+    by: &Identity,
+    to: &UserId,
+    message: &Element,
+    url: String,
+) -> Option<File> {
+    let path = url.strip_prefix(&xmpp.gate.context.config.web_url())?;
+    let parts: Vec<&str> = path.split('/').collect();
+    let ["", "files", owner, id, until_ms, proof, name] = parts[..] else {
+        return None;
+    };
+    if owner != by.user.as_str() {
+        return None;
+    }
+    let media = xmpp.gate.media()?;
+    let link = (owner, id, until_ms.parse().ok()?, proof);
+    let (file, _) = media.follow(Purpose::Download, link).await.ok()?;
+    if !file.row.is_whole || media.share(by, id, to).await.is_err() {
+        return None;
+    }
+    let text = message.child(ns::CLIENT, "body").map(Element::text);
+    Some(File {
+        id: id.to_owned(),
+        name: percent_decode_str(name).decode_utf8_lossy().into_owned(),
+        r#type: file.row.r#type,
+        size: file.row.size,
+        digest: file.row.digest,
+        text: text.unwrap_or_default().replace(&url, "").trim().to_owned(),
+        ..File::default()
+    })
+}
+
+/// A message with a file as XMPP clients know it: a link, which they show as a picture. `None` for other messages.
+pub(crate) fn linked(xmpp: &Xmpp, envelope: &Envelope) -> Option<Envelope> {
+    if envelope.kind() != Kind::File || envelope.is_withdrawn {
+        return None;
+    }
+    let file = File::decode(envelope.body.clone()).ok()?;
+    let media = xmpp.gate.media()?;
+    let link = media.link(&envelope.from, &file.id, Purpose::Download, &file.name);
+    let url = format!("{}{link}", xmpp.gate.context.config.web_url());
+    let out_of_band = Element::new(ns::OUT_OF_BAND, "x")
+        .holding(Element::new(ns::OUT_OF_BAND, "url").saying(&*url));
+    let about = about(&file, &url);
+    let stanza = Stanza {
+        // Clients show the picture only if there is no other text.
+        text: if file.text.is_empty() {
+            url
+        } else {
+            format!("{}\n{url}", file.text)
+        },
+        payload: allowlist::pack([&out_of_band, &about].into_iter(), allowlist::in_message),
+        ..Stanza::default()
+    };
+    Some(Envelope {
+        kind: Kind::Stanza.into(),
+        body: stanza.encode_to_vec().into(),
+        ..envelope.clone()
+    })
+}
+
+/// What a link leads to (XEP-0447). Not as in XEP-0385, whose element Converse.js takes for a mention of somebody.
+fn about(file: &File, url: &str) -> Element {
+    let field = |name, text: &str| Element::new(ns::FILE, name).saying(text);
+    let hash = Element::new(ns::HASHES, "hash")
+        .with("algo", "sha-256")
+        .saying(STANDARD.encode(&file.digest));
+    let described = Element::new(ns::FILE, "file")
+        .holding(field("media-type", &file.r#type))
+        .holding(field("name", &file.name))
+        .holding(field("size", &file.size.to_string()))
+        .holding(hash);
+    let source = Element::new(ns::URL_DATA, "url-data").with("target", url);
+    Element::new(ns::FILE_SHARING, "file-sharing")
+        .with("disposition", "inline")
+        .holding(described)
+        .holding(Element::new(ns::FILE_SHARING, "sources").holding(source))
+}

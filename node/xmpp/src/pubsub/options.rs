@@ -1,0 +1,59 @@
+//! The options of a topic, as forms.
+
+use roost_proto::storage::{Access, TopicOptions};
+use roost_state::shard::ITEMS_MAX;
+
+use crate::context::Failure;
+use crate::data_forms;
+use crate::xml::Element;
+
+const ACCESS: &str = "pubsub#access_model";
+const MAX: &str = "pubsub#max_items";
+const LAST: &str = "pubsub#send_last_published_item";
+
+/// The options that a form asks for (XEP-0060, section 16.4.4). Fields that this server does not know are ignored.
+pub(super) fn wanted(form: &Element, mut options: TopicOptions) -> Result<TopicOptions, Failure> {
+    for (name, value) in data_forms::fields(form) {
+        match name {
+            ACCESS => {
+                options.access = match &*value {
+                    "open" => Access::Everybody,
+                    "presence" => Access::Contacts,
+                    "whitelist" => Access::Owner,
+                    _ => {
+                        let why = "topics are open, for contacts, or for the owner";
+                        return Err(("not-acceptable", why.to_owned()));
+                    }
+                }
+                .into();
+            }
+            MAX => options.items_max = value.parse().unwrap_or(ITEMS_MAX).clamp(1, ITEMS_MAX),
+            LAST => options.is_quiet = value == "never",
+            _ => {}
+        }
+    }
+    Ok(options)
+}
+
+/// The form that shows the options of a topic.
+pub(super) fn form(options: TopicOptions) -> Element {
+    let access = match options.access() {
+        Access::Everybody => "open",
+        Access::Contacts => "presence",
+        Access::Owner | Access::Unspecified => "whitelist",
+    };
+    let last = if options.is_quiet {
+        "never"
+    } else {
+        "on_sub_and_presence"
+    };
+    let items_max = options.items_max.to_string();
+    let fields = [
+        ("FORM_TYPE", "http://jabber.org/protocol/pubsub#node_config"),
+        (ACCESS, access),
+        (MAX, &items_max),
+        (LAST, last),
+        ("pubsub#persist_items", "1"),
+    ];
+    data_forms::form("form", fields)
+}

@@ -1,0 +1,172 @@
+//! SCRAM-SHA-256 (RFC 5802 and 7677): the client proves that it knows a password, and never sends it.
+//!
+//! A user has a password for each device, and a client names only the user. So the proof is compared with all of them. Pure
+//! functions: [`login`](crate::login) exchanges the messages.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use roost_base::auth::{Hash, PASSWORD_ITERATIONS, SECRET_BYTES, hmac_sha256};
+use roost_proto::storage::Device;
+
+/// The client's first message.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct First {
+    pub(crate) user: String,
+    /// The beginning of the message, about channel binding, which this server does not offer.
+    gs2_header: String,
+    nonce: String,
+    /// The rest of the message, `client-first-message-bare`.
+    client_first_bare: String,
+}
+
+/// The server's first message, and what the client's proof must cover.
+pub(crate) struct Challenge {
+    pub(crate) text: String,
+    gs2_header: String,
+    nonce: String,
+    client_first_bare: String,
+}
+
+/// The device whose password a client knows.
+pub(crate) struct Proof {
+    pub(crate) device: u32,
+    /// The device's key.
+    pub(crate) key: [u8; SECRET_BYTES],
+    /// The server's last message, by which the client knows the server.
+    pub(crate) answer: String,
+}
+
+impl First {
+    /// Reads `n,,n=USER,r=NONCE`. `None` if the client wants something else.
+    pub(crate) fn read(text: &str) -> Option<Self> {
+        let (binding, rest) = text.split_once(',')?;
+        let (_, bare) = rest.split_once(',')?;
+        let mut fields = bare.split(',');
+        let user = fields.next()?.strip_prefix("n=")?;
+        let nonce = fields.next()?.strip_prefix("r=")?;
+        ["n", "y"].contains(&binding).then(|| Self {
+            user: user.replace("=2C", ",").replace("=3D", "="),
+            gs2_header: text[..text.len() - bare.len()].to_owned(),
+            nonce: nonce.to_owned(),
+            client_first_bare: bare.to_owned(),
+        })
+    }
+
+    /// Answers with the salt of the user's passwords. `drawn` is random.
+    pub(crate) fn challenge(self, salt: &str, drawn: &str) -> Challenge {
+        let nonce = self.nonce + drawn;
+        let salt = STANDARD.encode(salt);
+        Challenge {
+            text: format!("r={nonce},s={salt},i={PASSWORD_ITERATIONS}"),
+            gs2_header: self.gs2_header,
+            nonce,
+            client_first_bare: self.client_first_bare,
+        }
+    }
+}
+
+impl Challenge {
+    /// Reads the client's last message, `c=BINDING,r=NONCE,p=PROOF`, and finds the device whose password has made it.
+    pub(crate) fn check(&self, last: &str, devices: &[Device]) -> Option<Proof> {
+        let (without_proof, proof) = last.rsplit_once(",p=")?;
+        let header = STANDARD.encode(&self.gs2_header);
+        let expected = format!("c={header},r={}", self.nonce);
+        let rest = without_proof.strip_prefix(&expected)?;
+        let proof: [u8; SECRET_BYTES] = STANDARD.decode(proof).ok()?.try_into().ok()?;
+        if !rest.is_empty() && !rest.starts_with(',') {
+            return None;
+        }
+        let auth_message = format!("{},{},{without_proof}", self.client_first_bare, self.text);
+        // ClientKey = ClientProof XOR HMAC(StoredKey, AuthMessage) (RFC 5802, section 3).
+        devices.iter().find_map(|device| {
+            let stored = Hash::stored(&device.key_hash)?;
+            let mut key = hmac_sha256(stored.as_bytes(), auth_message.as_bytes());
+            for (byte, proof) in key.iter_mut().zip(proof) {
+                *byte ^= proof;
+            }
+            (Hash::of(&key) == stored).then(|| {
+                let signature = hmac_sha256(&device.server_key, auth_message.as_bytes());
+                Proof {
+                    device: device.device,
+                    key,
+                    answer: format!("v={}", STANDARD.encode(signature)),
+                }
+            })
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use roost_base::auth::PasswordKeys;
+
+    use super::*;
+
+    const USER: &str = "+4915100000001";
+
+    fn device(device: u32, password: &str) -> Device {
+        let keys = PasswordKeys::of(USER, password);
+        Device {
+            device,
+            key_hash: Hash::of(&keys.client).as_bytes().to_vec().into(),
+            server_key: keys.server.to_vec().into(),
+            ..Device::default()
+        }
+    }
+
+    /// What a client answers that knows this password.
+    fn answer(challenge: &Challenge, password: &str) -> String {
+        let keys = PasswordKeys::of(USER, password);
+        let without_proof = format!("c=biws,r={}", challenge.nonce);
+        let said = format!(
+            "{},{},{without_proof}",
+            challenge.client_first_bare, challenge.text
+        );
+        let signature = hmac_sha256(Hash::of(&keys.client).as_bytes(), said.as_bytes());
+        let proof = std::iter::zip(keys.client, signature).map(|(key, sign)| key ^ sign);
+        let proof = STANDARD.encode(proof.collect::<Vec<u8>>());
+        format!("{without_proof},p={proof}")
+    }
+
+    /// Goal: a client is the device whose password it knows, and no other.
+    #[test]
+    fn a_proof_finds_its_device() {
+        let first = First::read(&format!("n,,n={USER},r=abc")).unwrap();
+        assert_eq!(first.user, USER);
+        let challenge = first.challenge(USER, "def");
+        assert!(challenge.text.starts_with("r=abcdef,s=") && challenge.text.ends_with(",i=4096"));
+        let devices = [device(3, "one"), device(7, "two")];
+        let found = |last: &str| challenge.check(last, &devices).map(|proof| proof.device);
+        assert_eq!(found(&answer(&challenge, "two")), Some(7));
+        assert_eq!(found(&answer(&challenge, "three")), None);
+        let right = answer(&challenge, "one");
+        let proof = challenge.check(&right, &devices).unwrap();
+        assert_eq!(proof.key, PasswordKeys::of(USER, "one").client);
+        for broken in [
+            right.replace("abcdef", "abcdeg"),
+            right.replace("biws", "eSws"),
+            right.replace(",p=", ""),
+            String::new(),
+        ] {
+            assert_eq!(found(&broken), None, "{broken}");
+        }
+    }
+
+    #[test]
+    fn other_first_messages_are_refused() {
+        let with_binding = "p=tls-exporter,,n=ann,r=abc";
+        for text in [
+            with_binding,
+            "n,,r=abc",
+            "n,,n=ann",
+            "ann",
+            "",
+            "n,,m=x,n=a,r=b",
+        ] {
+            assert_eq!(First::read(text), None, "{text}");
+        }
+        assert_eq!(First::read("y,a=ann,n=a=2Cb,r=c").unwrap().user, "a,b");
+    }
+}

@@ -1,0 +1,51 @@
+//! Why a stream ends.
+
+use roost_proto::v1::{Code, Error};
+
+use crate::transport::Broken;
+use crate::xml;
+
+/// The reason, as the client learns it.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum End {
+    /// The connection broke.
+    Lost,
+    /// The client has ended the stream.
+    Closed,
+    /// The server ends the stream with this error (RFC 6120, section 4.9.3).
+    Error(&'static str, String),
+}
+
+impl End {
+    pub(crate) fn error(condition: &'static str, text: impl Into<String>) -> Self {
+        Self::Error(condition, text.into())
+    }
+}
+
+impl From<Broken> for End {
+    fn from(broken: Broken) -> Self {
+        let error = match broken {
+            Broken::Connection => return Self::Lost,
+            Broken::Xml(error) => error,
+        };
+        let condition = match error {
+            xml::Error::Malformed => "not-well-formed",
+            xml::Error::Restricted => "restricted-xml",
+            xml::Error::TooLarge => "policy-violation",
+        };
+        Self::error(condition, error.to_string())
+    }
+}
+
+/// Ends the stream with the reason why the cluster does not serve the device.
+impl From<Error> for End {
+    fn from(error: Error) -> Self {
+        let condition = match error.code() {
+            Code::Displaced => "conflict",
+            Code::Unauthenticated | Code::RegisteredElsewhere | Code::Suspended => "not-authorized",
+            Code::Internal => "internal-server-error",
+            _ => "system-shutdown",
+        };
+        Self::error(condition, error.message)
+    }
+}

@@ -1,0 +1,237 @@
+//! XML as XMPP restricts it (RFC 6120, section 11): elements, a [`reader`] with bounds, and text that is always escaped.
+
+mod reader;
+
+use std::borrow::Cow;
+use std::fmt::Write as _;
+
+pub(crate) use reader::{Error, Item, Reader, parse};
+
+/// The namespace of `xml:lang`, whose prefix needs no declaration.
+const XML: &str = "http://www.w3.org/XML/1998/namespace";
+
+/// An element with its attributes and content.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Element {
+    namespace: Cow<'static, str>,
+    name: Cow<'static, str>,
+    attributes: Vec<Attribute>,
+    content: Vec<Node>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Attribute {
+    /// Empty for nearly all attributes.
+    namespace: String,
+    name: Cow<'static, str>,
+    value: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Node {
+    Element(Element),
+    Text(String),
+}
+
+impl Element {
+    pub(crate) fn new(namespace: &'static str, name: &'static str) -> Self {
+        Self {
+            namespace: namespace.into(),
+            name: name.into(),
+            attributes: Vec::new(),
+            content: Vec::new(),
+        }
+    }
+
+    /// Adds an attribute.
+    pub(crate) fn with(mut self, name: &'static str, value: impl Into<String>) -> Self {
+        self.attributes.push(Attribute {
+            namespace: String::new(),
+            name: name.into(),
+            value: value.into(),
+        });
+        self
+    }
+
+    /// Adds an element to the content.
+    pub(crate) fn holding(mut self, element: Self) -> Self {
+        self.content.push(Node::Element(element));
+        self
+    }
+
+    /// Adds several elements to the content.
+    pub(crate) fn holding_all(mut self, elements: impl IntoIterator<Item = Self>) -> Self {
+        self.content.extend(elements.into_iter().map(Node::Element));
+        self
+    }
+
+    /// Adds text to the content.
+    pub(crate) fn saying(mut self, text: impl Into<String>) -> Self {
+        self.content.push(Node::Text(text.into()));
+        self
+    }
+
+    /// The same attributes and content under another name.
+    pub(crate) fn renamed(self, namespace: &'static str, name: &'static str) -> Self {
+        Self {
+            namespace: namespace.into(),
+            name: name.into(),
+            ..self
+        }
+    }
+
+    pub(crate) fn is(&self, namespace: &str, name: &str) -> bool {
+        self.name == name && self.namespace == namespace
+    }
+
+    pub(crate) fn namespace(&self) -> &str {
+        &self.namespace
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
+    pub(crate) fn attribute(&self, name: &str) -> Option<&str> {
+        let mut attributes = self.attributes.iter();
+        let found = attributes.find(|known| known.name == name && known.namespace.is_empty());
+        found.map(|known| &*known.value)
+    }
+
+    pub(crate) fn children(&self) -> impl Iterator<Item = &Self> {
+        self.content.iter().filter_map(|node| match node {
+            Node::Element(element) => Some(element),
+            Node::Text(_) => None,
+        })
+    }
+
+    pub(crate) fn child(&self, namespace: &str, name: &str) -> Option<&Self> {
+        self.children().find(|child| child.is(namespace, name))
+    }
+
+    /// Changes the value of an attribute, if there is one.
+    pub(crate) fn change(&mut self, name: &str, change: fn(&str) -> String) {
+        let mut attributes = self.attributes.iter_mut();
+        let found = attributes.find(|known| known.name == name && known.namespace.is_empty());
+        if let Some(known) = found {
+            known.value = change(&known.value);
+        }
+    }
+
+    /// Removes the elements within this one, at any depth, that are not to be kept.
+    pub(crate) fn keep(&mut self, is_kept: fn(&Self) -> bool) {
+        self.content.retain_mut(|node| match node {
+            Node::Element(element) if is_kept(element) => {
+                element.keep(is_kept);
+                true
+            }
+            Node::Element(_) => false,
+            Node::Text(_) => true,
+        });
+    }
+
+    /// The element's own text.
+    pub(crate) fn text(&self) -> String {
+        let texts = self.content.iter().filter_map(|node| match node {
+            Node::Text(text) => Some(text.as_str()),
+            Node::Element(_) => None,
+        });
+        texts.collect()
+    }
+
+    /// About how many bytes the element takes in memory.
+    pub(crate) fn bytes(&self) -> usize {
+        let attributes = self.attributes.iter();
+        let attributes = attributes.map(|attribute| size_of::<Attribute>() + attribute.value.len());
+        let content = self.content.iter().map(|node| match node {
+            Node::Element(element) => element.bytes(),
+            Node::Text(text) => size_of::<Node>() + text.len(),
+        });
+        let own = size_of::<Self>() + self.namespace.len();
+        own + attributes.sum::<usize>() + content.sum::<usize>()
+    }
+
+    /// The element as a text of its own, with its namespace.
+    pub(crate) fn to_xml(&self) -> String {
+        let mut text = String::new();
+        self.write("", &mut text);
+        text
+    }
+
+    /// Appends the element to `out`, where elements without a declaration are in the namespace `outer`.
+    pub(crate) fn write(&self, outer: &str, out: &mut String) {
+        // Clients look for these names with their usual prefix.
+        let prefix = if self.namespace == crate::ns::STREAMS {
+            "stream:"
+        } else {
+            ""
+        };
+        let _ = write!(out, "<{prefix}{}", self.name);
+        let inner = match prefix {
+            "" if self.namespace == outer => outer,
+            "" => {
+                write_attribute("xmlns", &self.namespace, out);
+                &self.namespace
+            }
+            _ => {
+                write_attribute("xmlns:stream", &self.namespace, out);
+                outer
+            }
+        };
+        for (number, attribute) in self.attributes.iter().enumerate() {
+            let name = &attribute.name;
+            match attribute.namespace.as_str() {
+                "" => write_attribute(name, &attribute.value, out),
+                XML => write_attribute(&format!("xml:{name}"), &attribute.value, out),
+                namespace => {
+                    write_attribute(&format!("xmlns:a{number}"), namespace, out);
+                    write_attribute(&format!("a{number}:{name}"), &attribute.value, out);
+                }
+            }
+        }
+        if self.content.is_empty() {
+            out.push_str("/>");
+            return;
+        }
+        out.push('>');
+        for node in &self.content {
+            match node {
+                Node::Element(element) => element.write(inner, out),
+                Node::Text(text) => escape(text, out),
+            }
+        }
+        let _ = write!(out, "</{prefix}{}>", self.name);
+    }
+}
+
+fn write_attribute(name: &str, value: &str, out: &mut String) {
+    let _ = write!(out, " {name}='");
+    for (number, line) in value.split('\n').enumerate() {
+        if number > 0 {
+            // A parser would read a plain line feed as a space.
+            out.push_str("&#10;");
+        }
+        escape(line, out);
+    }
+    out.push('\'');
+}
+
+/// Appends text so that no parser takes it for markup. Characters that XML 1.0 cannot hold, which other clients may have sent,
+/// are replaced.
+fn escape(text: &str, out: &mut String) {
+    for character in text.chars() {
+        match character {
+            '<' => out.push_str("&lt;"),
+            '>' => out.push_str("&gt;"),
+            '&' => out.push_str("&amp;"),
+            '\'' => out.push_str("&apos;"),
+            '"' => out.push_str("&quot;"),
+            // A parser would read them as a line feed, or in an attribute as a space.
+            '\r' => out.push_str("&#13;"),
+            '\t' => out.push_str("&#9;"),
+            '\n' => out.push(character),
+            '\0'..='\x1f' | '\u{fffe}' | '\u{ffff}' => out.push(char::REPLACEMENT_CHARACTER),
+            _ => out.push(character),
+        }
+    }
+}

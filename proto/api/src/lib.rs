@@ -1,0 +1,29 @@
+//! The public protocol of Roost, generated from the `.proto` files of this package: sessions
+//! ([`v1`]) and accounts ([`accounts`]).
+
+pub mod codec;
+pub mod status;
+
+pub use roost::accounts::v1 as accounts;
+pub use roost::v1;
+
+impl v1::Reference {
+    /// Whether the message edits or deletes the earlier one.
+    #[must_use]
+    pub fn withdraws(&self) -> bool {
+        use v1::Relation::{Deletion, Edit};
+        matches!(self.relation(), Edit | Deletion)
+    }
+}
+
+// The modules are nested like the packages, because generated code refers to other packages by relative path.
+mod roost {
+    pub mod v1 {
+        tonic::include_proto!("roost.v1");
+    }
+    pub mod accounts {
+        pub mod v1 {
+            tonic::include_proto!("roost.accounts.v1");
+        }
+    }
+}

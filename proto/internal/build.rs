@@ -1,0 +1,49 @@
+//! Compiles the .proto files without protoc.
+
+use prost::Message as _;
+
+const INCLUDES: [&str; 2] = ["../internal", "../api"];
+
+const FILES: &[&str] = &[
+    "roost/v1/messaging.proto",
+    "roost/accounts/v1/accounts.proto",
+    "roost/admin/v1/admin.proto",
+    "roost/storage/v1/backup.proto",
+    "roost/storage/v1/cluster.proto",
+    "roost/storage/v1/command.proto",
+    "roost/storage/v1/rows.proto",
+    "roost/storage/v1/service.proto",
+    "roost/peer/v1/peer.proto",
+];
+
+/// The files that server reflection shows to clients. The others are for links between nodes and for the disk.
+const CLIENT_FILES: &[&str] = &[
+    "roost/v1/messaging.proto",
+    "roost/accounts/v1/accounts.proto",
+    "roost/admin/v1/admin.proto",
+];
+
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    println!("cargo:rerun-if-changed=roost");
+    println!("cargo:rerun-if-changed=../api/roost");
+    let clients = protox::compile(CLIENT_FILES, INCLUDES)?;
+    let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
+    std::fs::write(out.join("client_descriptors.bin"), clients.encode_to_vec())?;
+    let all = protox::compile(FILES, INCLUDES)?;
+    std::fs::write(out.join("descriptors.bin"), all.encode_to_vec())?;
+    tonic_prost_build::configure()
+        .bytes(".")
+        .extern_path(".roost.v1", "::roost_api::v1")
+        .extern_path(".roost.accounts.v1", "::roost_api::accounts")
+        // Large and rare. Otherwise every message between nodes would have their size.
+        .boxed(".roost.peer.v1.ShardResponse.response.cluster")
+        .boxed(".roost.peer.v1.ShardRequest.request.signal")
+        .boxed(".roost.peer.v1.Push.push.signal")
+        // Most messages have none.
+        .boxed(".roost.storage.v1.SendItem.about")
+        .boxed(".roost.storage.v1.SendItem.last_removal")
+        // Only services have one.
+        .boxed(".roost.storage.v1.User.webhook")
+        .compile_fds(all)?;
+    Ok(())
+}

@@ -1,0 +1,57 @@
+//! The protocols and formats that clients never see, generated from the `.proto` files of this
+//! package: the admin API, the protocol between nodes, and the storage format.
+//!
+//! The public protocol is re-exported from `roost-api`.
+
+pub use roost::admin::v1 as admin;
+pub use roost::peer::v1 as peer;
+pub use roost::storage::v1 as storage;
+pub use roost_api::{accounts, codec, status, v1};
+
+/// The .proto files for clients and administrators, as an encoded `FileDescriptorSet` for gRPC server reflection. The
+/// protocol between nodes is not included.
+pub const CLIENT_DESCRIPTORS: &[u8] =
+    include_bytes!(concat!(env!("OUT_DIR"), "/client_descriptors.bin"));
+
+/// All .proto files, in the same form. A test compares them with those of earlier versions.
+pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+
+impl storage::GroupEdit {
+    /// Whether the edit removes `user` and does nothing else.
+    #[must_use]
+    pub fn only_removes(&self, user: &str) -> bool {
+        *self
+            == Self {
+                remove: vec![user.to_owned()],
+                ..Self::default()
+            }
+    }
+}
+
+impl From<storage::outcome::Outcome> for storage::Outcome {
+    fn from(outcome: storage::outcome::Outcome) -> Self {
+        Self {
+            outcome: Some(outcome),
+            fan_out: None,
+        }
+    }
+}
+
+// The modules are nested like the packages, because generated code refers to other packages by relative path.
+mod roost {
+    pub mod admin {
+        pub mod v1 {
+            tonic::include_proto!("roost.admin.v1");
+        }
+    }
+    pub mod storage {
+        pub mod v1 {
+            tonic::include_proto!("roost.storage.v1");
+        }
+    }
+    pub mod peer {
+        pub mod v1 {
+            tonic::include_proto!("roost.peer.v1");
+        }
+    }
+}
