@@ -3,19 +3,20 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use roost_client::rpc::{CallError, Calls, refusal};
-use roost_client::{Refusal, Trust};
+use roost_client::rpc::{CallError, Calls, rejection};
+use roost_client::{ServerError, Trust};
 use roost_proto::admin::admin_client::AdminClient;
 use roost_proto::admin::{
-    Account, AddDeviceRequest, AddDeviceResponse, BackupChunk, BeginBackupRequest,
-    ChangeServiceRequest, ChangeServiceResponse, ChangeTokenRequest, Cut, ExportAccountRequest,
-    ExportedRow, FinishBackupRequest, FinishUpgradeRequest, ListAccountsRequest, PauseMovesRequest,
+    Account, AddDeviceRequest, AddDeviceResponse, BackupChunk, BackupSnapshot, BeginBackupRequest,
+    ChangeServiceRequest, ChangeServiceResponse, ExportAccountRequest, ExportedRow,
+    FinishBackupRequest, FinishUpgradeRequest, ListAccountsRequest, PauseMovesRequest,
     ReadBackupRequest, RecoverShardRequest, RecoverShardResponse, RemoveAccountRequest,
-    RemoveDeviceRequest, SetStandingRequest, SetStandingResponse, ShardLoss, StatusRequest,
-    StatusResponse, SuspendAccountRequest, UnlockAccountRequest, read_backup_request,
+    RemoveDeviceRequest, RotateTokenRequest, SetNodeStateRequest, SetNodeStateResponse, ShardLoss,
+    StatusRequest, StatusResponse, SuspendAccountRequest, UnlockAccountRequest,
+    read_backup_request,
 };
 use roost_proto::storage::service_change::Change;
-use roost_proto::storage::{ServiceChange, Standing};
+use roost_proto::storage::{NodeState, ServiceChange};
 use roost_proto::v1::Code;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
@@ -32,16 +33,16 @@ const CHUNK_WITHIN: Duration = Duration::from_secs(60);
 pub enum AdminError {
     /// The server does not accept the admin token.
     #[error("the server does not accept this admin token: {0}")]
-    Unauthenticated(Refusal),
-    /// The server refused the call permanently.
+    Unauthenticated(ServerError),
+    /// The server rejected the call permanently.
     #[error("{0}")]
-    Refused(Refusal),
+    Rejected(ServerError),
     /// No server answered, no majority was available, or the server was busy. The same call may succeed later.
     #[error("no server could carry out the call: {0}")]
-    Unavailable(Refusal),
+    Unavailable(ServerError),
     /// The server is broken.
     #[error("the server failed: {0}")]
-    Internal(Refusal),
+    Internal(ServerError),
     /// The token or a server's address cannot be used.
     #[error("{0}")]
     Invalid(String),
@@ -50,24 +51,24 @@ pub enum AdminError {
 impl AdminError {
     /// The stable code and whether to retry; `None` if an argument was invalid.
     #[must_use]
-    pub fn refusal(&self) -> Option<&Refusal> {
+    pub fn rejection(&self) -> Option<&ServerError> {
         match self {
-            Self::Unauthenticated(refusal)
-            | Self::Refused(refusal)
-            | Self::Unavailable(refusal)
-            | Self::Internal(refusal) => Some(refusal),
+            Self::Unauthenticated(rejection)
+            | Self::Rejected(rejection)
+            | Self::Unavailable(rejection)
+            | Self::Internal(rejection) => Some(rejection),
             Self::Invalid(_) => None,
         }
     }
 }
 
-impl From<Refusal> for AdminError {
-    fn from(refusal: Refusal) -> Self {
-        match refusal.code {
-            Code::Unauthenticated => Self::Unauthenticated(refusal),
-            Code::Internal => Self::Internal(refusal),
-            _ if refusal.retryable => Self::Unavailable(refusal),
-            _ => Self::Refused(refusal),
+impl From<ServerError> for AdminError {
+    fn from(rejection: ServerError) -> Self {
+        match rejection.code {
+            Code::Unauthenticated => Self::Unauthenticated(rejection),
+            Code::Internal => Self::Internal(rejection),
+            _ if rejection.retryable => Self::Unavailable(rejection),
+            _ => Self::Rejected(rejection),
         }
     }
 }
@@ -75,7 +76,7 @@ impl From<Refusal> for AdminError {
 impl From<CallError> for AdminError {
     fn from(error: CallError) -> Self {
         match error {
-            CallError::Refused(refusal) => refusal.into(),
+            CallError::Rejected(rejection) => rejection.into(),
             CallError::Invalid(what) => Self::Invalid(what),
         }
     }
@@ -161,7 +162,7 @@ impl Admin {
         .map(drop)
     }
 
-    /// Ends an account's sessions and refuses new ones, or allows them again.
+    /// Ends an account's sessions and rejects new ones, or allows them again.
     ///
     /// # Errors
     /// When the account does not exist, or the call fails.
@@ -275,10 +276,10 @@ impl Admin {
     ///
     /// # Errors
     /// When the call fails, the node's replicas could not go anywhere, or a shard needs the disk that is declared lost.
-    pub async fn set_standing(&self, node: &str, standing: Standing) -> Result<String, AdminError> {
-        let request = SetStandingRequest {
+    pub async fn set_node_state(&self, node: &str, state: NodeState) -> Result<String, AdminError> {
+        let request = SetNodeStateRequest {
             node: node.to_owned(),
-            standing: standing.into(),
+            state: state.into(),
             dry_run: false,
         };
         Ok(self.change_standing(request).await?.node)
@@ -289,9 +290,9 @@ impl Admin {
     /// # Errors
     /// When the call fails.
     pub async fn losses_with(&self, node: &str) -> Result<Vec<ShardLoss>, AdminError> {
-        let request = SetStandingRequest {
+        let request = SetNodeStateRequest {
             node: node.to_owned(),
-            standing: Standing::Lost.into(),
+            state: NodeState::Lost.into(),
             dry_run: true,
         };
         Ok(self.change_standing(request).await?.losses)
@@ -299,15 +300,15 @@ impl Admin {
 
     async fn change_standing(
         &self,
-        request: SetStandingRequest,
-    ) -> Result<SetStandingResponse, AdminError> {
+        request: SetNodeStateRequest,
+    ) -> Result<SetNodeStateResponse, AdminError> {
         self.call(request, async |mut client, request| {
-            client.set_standing(request).await
+            client.set_node_state(request).await
         })
         .await
     }
 
-    /// Lets a shard whose majority is lost for good continue with the data of one node. The cluster refuses the lost nodes from then
+    /// Lets a shard whose majority is lost for good continue with the data of one node. The cluster rejects the lost nodes from then
     /// on. While the answer says `is_under_way`, call again.
     ///
     /// # Errors
@@ -349,9 +350,9 @@ impl Admin {
     ///
     /// # Errors
     /// When the call fails. If an answer was lost, the token has ended, and the error is [`AdminError::Unauthenticated`].
-    pub async fn change_token(&self) -> Result<(), AdminError> {
-        self.call(ChangeTokenRequest {}, async |mut client, request| {
-            client.change_token(request).await
+    pub async fn rotate_token(&self) -> Result<(), AdminError> {
+        self.call(RotateTokenRequest {}, async |mut client, request| {
+            client.rotate_token(request).await
         })
         .await
         .map(drop)
@@ -361,7 +362,7 @@ impl Admin {
     ///
     /// # Errors
     /// When a shard has no leader, or the call fails.
-    pub async fn begin_backup(&self) -> Result<Cut, AdminError> {
+    pub async fn begin_backup(&self) -> Result<BackupSnapshot, AdminError> {
         self.call(BeginBackupRequest {}, async |mut client, request| {
             client.begin_backup(request).await
         })
@@ -418,7 +419,7 @@ impl BackupChunks {
     /// # Errors
     /// When the part cannot be read to its end.
     pub async fn next(&mut self) -> Result<Option<Bytes>, AdminError> {
-        let late = |_| Refusal::of(Code::Unavailable, "the server sends no more chunks");
+        let late = |_| ServerError::of(Code::Unavailable, "the server sends no more chunks");
         let chunk = tokio::time::timeout(CHUNK_WITHIN, self.0.message()).await;
         let chunk = chunk
             .map_err(late)?
@@ -428,5 +429,5 @@ impl BackupChunks {
 }
 
 fn of(server: &str, status: &Status) -> AdminError {
-    refusal(server, status).into()
+    rejection(server, status).into()
 }

@@ -30,7 +30,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Limit until any node answers a call, including the recovery from a fault.
 const ANSWER_LIMIT: Duration = Duration::from_secs(180);
 
-/// The final answer to a call: the result, or the code of the refusal.
+/// The final answer to a call: the result, or the code of the rejection.
 pub type Answer<T> = Result<T, Code>;
 
 type Stub = AccountsClient<Channel>;
@@ -79,8 +79,8 @@ impl Accounts {
             country: String::new(),
         };
         let call = async |mut client: Stub| client.request_pin(request.clone()).await;
-        let answer = self.ask(&call).await?;
-        Some(answer.map(|sent| PinRequest {
+        let response = self.ask(&call).await?;
+        Some(response.map(|sent| PinRequest {
             user: sent.user,
             secret,
         }))
@@ -141,8 +141,8 @@ impl Accounts {
             let request = signed(CreateLinkCodeRequest {}, by)?;
             client.create_link_code(request).await
         };
-        let answer = self.answer(call).await?;
-        Ok(answer.map(|link| link.code))
+        let response = self.answer(call).await?;
+        Ok(response.map(|link| link.code))
     }
 
     /// The devices of the account of `by`.
@@ -154,8 +154,8 @@ impl Accounts {
             let request = signed(ListDevicesRequest {}, by)?;
             client.list_devices(request).await
         };
-        let answer = self.answer(call).await?;
-        Ok(answer.map(|list| list.devices))
+        let response = self.answer(call).await?;
+        Ok(response.map(|list| list.devices))
     }
 
     /// Removes a device from the account of `by`.
@@ -168,8 +168,8 @@ impl Accounts {
             let request = signed(RemoveDeviceRequest { name }, by)?;
             client.remove_device(request).await
         };
-        let answer = self.answer(call).await?;
-        Ok(answer.map(drop))
+        let response = self.answer(call).await?;
+        Ok(response.map(drop))
     }
 
     async fn answer<T>(

@@ -7,7 +7,7 @@ use anyhow::Result;
 use roost_local::Node;
 
 use crate::cli::{self, Cli, Output};
-use crate::test_cluster::Lab;
+use crate::test_cluster::TestCluster;
 
 /// A repository for backups, with its key.
 #[derive(Clone, Debug)]
@@ -25,9 +25,9 @@ impl Backups {
     ///
     /// # Errors
     /// When there is no binary to test, or no room for files.
-    pub async fn of(lab: &Lab) -> Result<Self> {
-        let cli = Cli::new(&lab.cluster, lab.directory())?;
-        let directory = tempfile::tempdir_in(lab.directory())?.keep();
+    pub async fn of(cluster: &TestCluster) -> Result<Self> {
+        let cli = Cli::new(&cluster.local, cluster.directory())?;
+        let directory = tempfile::tempdir_in(cluster.directory())?.keep();
         let key_file = directory.join("key");
         fs::write(
             &key_file,

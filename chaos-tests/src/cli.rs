@@ -19,8 +19,8 @@ const CALL_LIMIT: Duration = Duration::from_secs(60);
 
 /// Exit code: success.
 pub const OK: i32 = 0;
-/// Exit code: final refusal.
-pub const REFUSED: i32 = 1;
+/// Exit code: final rejection.
+pub const REJECTED: i32 = 1;
 /// Exit code: internal error.
 pub const INTERNAL: i32 = 2;
 /// Exit code: the time ran out.

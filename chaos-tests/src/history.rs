@@ -112,8 +112,8 @@ pub enum Event {
         /// Its place in the queue.
         place: Place,
     },
-    /// A message was refused.
-    Refused {
+    /// A message was rejected.
+    Rejected {
         /// The sending client.
         client: ClientRun,
         /// The recipient.

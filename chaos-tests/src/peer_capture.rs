@@ -1,7 +1,7 @@
 //! Reads the encrypted traffic between nodes.
 //!
 //! Nodes of test builds write the keys of their connections to the file that `SSLKEYLOGFILE` names, in the format that
-//! browsers also use. Each [`Lab`](crate::test_cluster::Lab) sets this variable. Only the cipher that two nodes choose is known here:
+//! browsers also use. Each [`TestCluster`](crate::test_cluster::TestCluster) sets this variable. Only the cipher that two nodes choose is known here:
 //! TLS 1.3 with AES-256-GCM and SHA-384 (RFC 8446).
 
 use std::fs;

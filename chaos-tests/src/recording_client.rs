@@ -120,15 +120,15 @@ impl Witness {
     pub async fn answer(&self, pending: Pending, limit: Duration) -> Result<Answer> {
         let Pending { handle } = pending;
         let id = handle.id().to_owned();
-        let answer = within(limit, &format!("the answer to {id}"), handle).await??;
-        self.record_answer(&answer);
-        Ok(answer)
+        let response = within(limit, &format!("the answer to {id}"), handle).await??;
+        self.record_answer(&response);
+        Ok(response)
     }
 
     /// Sends bodies in one pipeline, with the ids `prefix-1`, `prefix-2`, ..., and waits until all are accepted.
     ///
     /// # Errors
-    /// When a message is refused, the client has ended, or the time runs out.
+    /// When a message is rejected, the client has ended, or the time runs out.
     pub async fn send_all(
         &self,
         to: &str,
@@ -141,19 +141,19 @@ impl Witness {
             let id = format!("{prefix}-{number}");
             pending.push(self.send(to, &id, body.clone(), None).await?);
         }
-        let answers = pending
+        let responses = pending
             .into_iter()
             .map(|pending| self.answer(pending, limit));
-        let answers = try_join_all(answers).await?;
-        match answers.iter().find(|answer| !answer.is_accepted()) {
-            Some(refused) => bail!("{} was refused: {:?}", refused.id, refused.error),
-            None => Ok(answers),
+        let responses = try_join_all(responses).await?;
+        match responses.iter().find(|response| !response.is_accepted()) {
+            Some(rejected) => bail!("{} was rejected: {:?}", rejected.id, rejected.error),
+            None => Ok(responses),
         }
     }
 
-    pub(crate) fn record_answer(&self, answer: &Answer) {
-        let (client, to, id) = (self.run, answer.to.clone(), answer.id.clone());
-        match (answer.place, &answer.error) {
+    pub(crate) fn record_answer(&self, response: &Answer) {
+        let (client, to, id) = (self.run, response.to.clone(), response.id.clone());
+        match (response.place, &response.error) {
             (Some(at), _) => {
                 let place = place(at);
                 self.history.record(Event::Accepted {
@@ -162,9 +162,9 @@ impl Witness {
                     id,
                     place,
                 });
-                self.record_tick(answer);
+                self.record_tick(response);
             }
-            (None, error) => self.history.record(Event::Refused {
+            (None, error) => self.history.record(Event::Rejected {
                 client,
                 to,
                 id,
@@ -177,17 +177,17 @@ impl Witness {
         }
     }
 
-    pub(crate) fn record_tick(&self, answer: &Answer) {
-        let tick = match answer.status {
+    pub(crate) fn record_tick(&self, response: &Answer) {
+        let tick = match response.status {
             Status::Delivered => Tick::Delivered,
             Status::Read => Tick::Read,
             Status::Expired => Tick::Expired,
-            Status::Accepted | Status::Refused | Status::Unspecified => return,
+            Status::Accepted | Status::Rejected | Status::Unspecified => return,
         };
         self.history.record(Event::Ticked {
             client: self.run,
-            to: answer.to.clone(),
-            id: answer.id.clone(),
+            to: response.to.clone(),
+            id: response.id.clone(),
             tick,
         });
     }
@@ -198,16 +198,16 @@ impl Witness {
     /// When it does not in time, or the client has ended.
     pub async fn wait_status(
         &self,
-        answer: &Answer,
+        response: &Answer,
         status: Status,
         limit: Duration,
     ) -> Result<Answer> {
-        let what = format!("{status:?} of {}", answer.id);
-        let answer = within(limit, &what, self.client.wait_status(answer, status))
+        let what = format!("{status:?} of {}", response.id);
+        let response = within(limit, &what, self.client.wait_status(response, status))
             .await?
             .with_context(|| what.clone())?;
-        self.record_tick(&answer);
-        Ok(answer)
+        self.record_tick(&response);
+        Ok(response)
     }
 
     /// Records that this client has waited for all its ticks.
@@ -291,7 +291,7 @@ impl Witness {
     /// Acknowledges everything up to `cursor` and waits until that is committed.
     ///
     /// # Errors
-    /// When the acknowledgement is refused, or not committed in time.
+    /// When the acknowledgement is rejected, or not committed in time.
     pub async fn ack(&self, cursor: Cursor, limit: Duration) -> Result<()> {
         self.ack_soon(cursor);
         within(limit, "the commit of an ack", self.client.acked(cursor)).await??;
@@ -314,7 +314,7 @@ impl Witness {
     /// Marks everything from `from` up to `cursor` as read and waits until that is committed.
     ///
     /// # Errors
-    /// When the read mark is refused, or not committed in time.
+    /// When the read mark is rejected, or not committed in time.
     pub async fn mark_read(&self, from: &str, cursor: Cursor, limit: Duration) -> Result<()> {
         let at = place(cursor);
         self.history.record(Event::ReadCalled {

@@ -64,7 +64,7 @@ impl XmppClient {
     /// Logs in without encryption.
     ///
     /// # Errors
-    /// When the connection breaks, or the node refuses the password.
+    /// When the connection breaks, or the node rejects the password.
     pub async fn log_in(node: SocketAddr, account: &Account) -> Result<Self> {
         Self::begin(Box::new(TcpStream::connect(node).await?), account).await
     }
@@ -102,8 +102,8 @@ impl XmppClient {
         let login = STANDARD.encode(format!("\0{}\0{}", account.user, account.password));
         let login = format!("<auth xmlns='{SASL}' mechanism='PLAIN'>{login}</auth>");
         client.say(&login).await?;
-        let answer = client.element().await?;
-        ensure!(answer.starts_with("<success"), "{answer}");
+        let response = client.element().await?;
+        ensure!(response.starts_with("<success"), "{response}");
         client.open_stream().await?;
         Ok(client)
     }

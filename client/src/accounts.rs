@@ -13,11 +13,12 @@ use roost_api::accounts::accounts_client::AccountsClient;
 use roost_api::accounts::{
     AddPasswordDeviceRequest, ChangeGroupRequest, CreateGroupInviteRequest, CreateGroupRequest,
     CreateLinkCodeRequest, DeleteAccountRequest, DeviceList, FindContactsRequest, FoundContact,
-    GetGroupRequest, GetGroupTicksRequest, GetProfileRequest, Group, GroupTicks, JoinGroupRequest,
-    LinkCode, LinkDeviceRequest, ListBlockedRequest, ListContactsRequest, ListDevicesRequest,
-    ListGroupsRequest, PasswordDevice, Profile, PushService, Registration, RemoveDeviceRequest,
-    RenameDeviceRequest, RequestPinRequest, SetBlockedRequest, SetContactRequest,
-    SetPushTargetRequest, SetRegistrationLockRequest, SubscribeRequest, VerifyPinRequest,
+    GetGroupReceiptsRequest, GetGroupRequest, GetProfileRequest, Group, GroupReceipts,
+    JoinGroupRequest, LinkCode, LinkDeviceRequest, ListBlockedRequest, ListContactsRequest,
+    ListDevicesRequest, ListGroupsRequest, PasswordDevice, Profile, PushService, Registration,
+    RemoveDeviceRequest, RenameDeviceRequest, RequestPinRequest, SetBlockedRequest,
+    SetContactRequest, SetPushTargetRequest, SetRegistrationLockRequest, SubscribeRequest,
+    VerifyPinRequest,
 };
 use roost_api::v1::{Contact, Subscription};
 use tonic::transport::Channel;
@@ -116,7 +117,7 @@ impl Accounts {
         Ok(self.calls.call(Stub::new, request, call).await?)
     }
 
-    /// Adds a device with a code from [`OwnAccount::create_link_code`]. Afterwards call [`NewDevice::finish`].
+    /// Adds a device with a code from [`AccountClient::create_link_code`]. Afterwards call [`NewDevice::finish`].
     ///
     /// # Errors
     /// When the code is wrong or too old, another device has this name, or the call fails.
@@ -136,11 +137,11 @@ impl Accounts {
     ///
     /// # Errors
     /// When the credentials cannot be sent in a header.
-    pub fn login(&self, credentials: &Credentials) -> Result<OwnAccount, Error> {
+    pub fn login(&self, credentials: &Credentials) -> Result<AccountClient, Error> {
         let calls = self.calls.clone().authorization(&basic(credentials));
         let calls =
             calls.ok_or_else(|| Error::Invalid("the credentials are invalid".to_owned()))?;
-        Ok(OwnAccount {
+        Ok(AccountClient {
             calls,
             user: credentials.user.clone(),
         })
@@ -159,12 +160,12 @@ fn basic(credentials: &Credentials) -> String {
 /// The calls of a device about its user's account. A device that logs in with a password may only list devices, and make the
 /// calls about other people. Each call tries the servers in turn.
 #[derive(Clone, Debug)]
-pub struct OwnAccount {
+pub struct AccountClient {
     pub(crate) calls: Calls,
     user: String,
 }
 
-impl OwnAccount {
+impl AccountClient {
     /// Creates a code with which one new device can join the account.
     ///
     /// # Errors
@@ -314,7 +315,7 @@ impl OwnAccount {
     pub async fn subscribe(&self, user: &str, step: Subscription) -> Result<(), Error> {
         let request = SubscribeRequest {
             user: user.to_owned(),
-            step: step.into(),
+            action: step.into(),
         };
         let call = async |mut client: Stub, request| client.subscribe(request).await;
         self.calls.call(Stub::new, request, call).await?;
@@ -409,12 +410,12 @@ impl OwnAccount {
     ///
     /// # Errors
     /// When there is no such message, or the call fails.
-    pub async fn group_ticks(&self, group: &str, seq: u64) -> Result<GroupTicks, Error> {
-        let request = GetGroupTicksRequest {
+    pub async fn group_ticks(&self, group: &str, seq: u64) -> Result<GroupReceipts, Error> {
+        let request = GetGroupReceiptsRequest {
             group: group.to_owned(),
             seq,
         };
-        let call = async |mut client: Stub, request| client.get_group_ticks(request).await;
+        let call = async |mut client: Stub, request| client.get_group_receipts(request).await;
         Ok(self.calls.call(Stub::new, request, call).await?)
     }
 

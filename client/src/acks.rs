@@ -5,7 +5,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 use tokio::time::Instant;
 
 use crate::backoff::Backoff;
-use crate::error::{Error, Refusal};
+use crate::error::{Error, ServerError};
 use crate::inbox::Rewind;
 use crate::message::Cursor;
 
@@ -24,7 +24,7 @@ pub(crate) type Reply = oneshot::Sender<Result<Cursor, Error>>;
 pub(crate) struct Acks {
     wanted: watch::Receiver<Wanted>,
     committed: Option<Cursor>,
-    /// How far this session has delivered entries. The server refuses an acknowledgement beyond that.
+    /// How far this session has delivered entries. The server rejects an acknowledgement beyond that.
     handed: Option<Cursor>,
     /// How far any session has delivered entries.
     received: Option<Cursor>,
@@ -32,8 +32,8 @@ pub(crate) struct Acks {
     /// so it also gets those that were committed through another session.
     said: Option<Cursor>,
     in_flight: Option<Cursor>,
-    /// Refused permanently; never sent again.
-    refused: Option<(Cursor, Refusal)>,
+    /// Rejected permanently; never sent again.
+    rejected: Option<(Cursor, ServerError)>,
     receipts_sent: Option<u64>,
     not_before: Option<Instant>,
     backoff: Backoff,
@@ -50,7 +50,7 @@ impl Acks {
             received: None,
             said: None,
             in_flight: None,
-            refused: None,
+            rejected: None,
             receipts_sent: None,
             not_before: None,
             backoff,
@@ -69,7 +69,7 @@ impl Acks {
 
     /// Forgets all positions, because a restore has discarded their history. The welcome follows.
     pub(crate) fn rewind(&mut self, rewind: &Rewind) {
-        (self.committed, self.refused) = (None, None);
+        (self.committed, self.rejected) = (None, None);
         self.received = Some(rewind.to);
         for (cursor, ..) in &mut self.waiting {
             *cursor = rewind.map(*cursor);
@@ -99,7 +99,7 @@ impl Acks {
         self.committed
     }
 
-    /// Whether every requested acknowledgement is committed or refused.
+    /// Whether every requested acknowledgement is committed or rejected.
     pub(crate) fn is_done(&self) -> bool {
         self.open().is_none()
     }
@@ -144,12 +144,16 @@ impl Acks {
         revision.map(|revision| v1::ReceiptAck { revision })
     }
 
-    /// Returns the refusal if the acknowledgement was refused permanently.
-    pub(crate) fn answer(&mut self, answer: v1::AckAnswer, now: Instant) -> Option<Refusal> {
+    /// Returns the rejection if the acknowledgement was rejected permanently.
+    pub(crate) fn answer(
+        &mut self,
+        response: v1::AckResponse,
+        now: Instant,
+    ) -> Option<ServerError> {
         let asked = self.in_flight.take();
         let before = self.committed;
-        let Some(refusal) = answer.error.map(Refusal::from) else {
-            if let Some(committed) = answer.cursor {
+        let Some(rejection) = response.error.map(ServerError::from) else {
+            if let Some(committed) = response.cursor {
                 self.commit(committed.into());
             }
             if self.committed >= asked {
@@ -163,16 +167,16 @@ impl Acks {
             }
             return None;
         };
-        if refusal.retryable {
+        if rejection.retryable {
             let pause = self.backoff.pause();
-            self.not_before = Some(now + pause.max(refusal.retry_after.unwrap_or_default()));
+            self.not_before = Some(now + pause.max(rejection.retry_after.unwrap_or_default()));
             return None;
         }
-        // A later cursor would be refused for the same reason, so it counts as refused, too.
+        // A later cursor would be rejected for the same reason, so it counts as rejected, too.
         let asked = asked.max(self.wanted())?;
-        self.refused = Some((asked, refusal.clone()));
+        self.rejected = Some((asked, rejection.clone()));
         self.settle();
-        Some(refusal)
+        Some(rejection)
     }
 
     pub(crate) fn fail(&mut self, error: &Error) {
@@ -181,21 +185,21 @@ impl Acks {
         }
     }
 
-    /// The requested cursor, if it is neither committed nor refused.
+    /// The requested cursor, if it is neither committed nor rejected.
     fn open(&self) -> Option<Cursor> {
         self.unrefused()
             .filter(|wanted| Some(*wanted) > self.committed)
     }
 
     fn unrefused(&self) -> Option<Cursor> {
-        let refused = self.refused.as_ref().map(|(cursor, _)| *cursor);
-        self.wanted().filter(|wanted| Some(*wanted) > refused)
+        let rejected = self.rejected.as_ref().map(|(cursor, _)| *cursor);
+        self.wanted().filter(|wanted| Some(*wanted) > rejected)
     }
 
     /// The cursor to send in this session. Entries that only an earlier session delivered are delivered again first.
     fn due(&self) -> Option<Cursor> {
         let wanted = self.unrefused()?;
-        // No session has delivered entries up to this cursor. It is sent anyway, so that the server refuses it.
+        // No session has delivered entries up to this cursor. It is sent anyway, so that the server rejects it.
         let due = if Some(wanted) <= self.received {
             self.handed.map_or(wanted, |handed| wanted.min(handed))
         } else {
@@ -211,12 +215,12 @@ impl Acks {
 
     fn settle(&mut self) {
         for (cursor, reply, permit) in std::mem::take(&mut self.waiting) {
-            match (&self.committed, &self.refused) {
+            match (&self.committed, &self.rejected) {
                 (Some(committed), _) if *committed >= cursor => {
                     let _ = reply.send(Ok(*committed));
                 }
-                (_, Some((refused, refusal))) if *refused >= cursor => {
-                    let _ = reply.send(Err(Error::Refused(refusal.clone())));
+                (_, Some((rejected, rejection))) if *rejected >= cursor => {
+                    let _ = reply.send(Err(Error::Rejected(rejection.clone())));
                 }
                 _ => self.waiting.push((cursor, reply, permit)),
             }

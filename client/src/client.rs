@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
-use roost_api::v1::{ClientFrame, Presence, ServerFrame, Signal, Status, signal};
+use roost_api::v1::{ClientFrame, EphemeralEvent, Presence, ServerFrame, Status, ephemeral_event};
 use tokio::sync::{AcquireError, Semaphore, broadcast, mpsc, oneshot, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use uuid::Uuid;
@@ -16,7 +16,7 @@ use crate::acks::Wanted;
 use crate::clock::Moment;
 use crate::connection::Connection;
 use crate::driver::{Caller, Command, Driver, Standing, Way};
-use crate::error::{Error, Trouble};
+use crate::error::{ConnectionState, Error};
 use crate::limits::Bound;
 use crate::message::{Answer, Cursor, Event, Incoming, Outgoing, Receipt, Source};
 use crate::options::{Options, SendOptions};
@@ -57,11 +57,11 @@ pub struct Client {
     commands: mpsc::Sender<Box<Command>>,
     wanted: watch::Sender<Wanted>,
     entries: Arc<Mutex<mpsc::Receiver<Box<Incoming>>>>,
-    signals: Arc<Mutex<mpsc::Receiver<Box<Signal>>>>,
+    signals: Arc<Mutex<mpsc::Receiver<Box<EphemeralEvent>>>>,
     receipts: broadcast::WeakSender<Receipt>,
     events: broadcast::WeakSender<Event>,
     standing: watch::Receiver<Standing>,
-    trouble: watch::Receiver<Option<Trouble>>,
+    trouble: watch::Receiver<Option<ConnectionState>>,
     pending: Bound,
     open: Bound,
     reads: Bound,
@@ -175,12 +175,12 @@ impl Client {
 
     /// The current problem, if there is one.
     #[must_use]
-    pub fn trouble(&self) -> Option<Trouble> {
+    pub fn trouble(&self) -> Option<ConnectionState> {
         self.trouble.borrow().clone()
     }
 
     /// Waits until there is a problem, and returns it; `None` when the client has ended.
-    pub async fn troubled(&self) -> Option<Trouble> {
+    pub async fn troubled(&self) -> Option<ConnectionState> {
         let mut trouble = self.trouble.clone();
         let trouble = trouble.wait_for(Option::is_some).await;
         trouble.ok().and_then(|trouble| trouble.clone())
@@ -214,11 +214,11 @@ impl Client {
             made: Moment::now(),
             sent_at_ms: options.sent_at_ms,
         };
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.command(Command::Send(message, reply, permit)).await?;
         Ok(SendHandle {
             id,
-            answer,
+            answer: response,
             standing: self.standing.clone(),
         })
     }
@@ -228,18 +228,18 @@ impl Client {
     ///
     /// # Errors
     /// When the client does not watch receipts, the server no longer remembers the message, or the client has ended.
-    pub async fn wait_status(&self, answer: &Answer, status: Status) -> Result<Answer, Error> {
-        if answer.has_reached(status) {
-            return Ok(answer.clone());
+    pub async fn wait_status(&self, response: &Answer, status: Status) -> Result<Answer, Error> {
+        if response.has_reached(status) {
+            return Ok(response.clone());
         }
         if !self.watches {
             return Err(Error::Invalid(
                 "this client does not receive receipts: connect it with Options::watch".to_owned(),
             ));
         }
-        let permit = self.unless_ended(self.open.room(&answer.to)).await?;
+        let permit = self.unless_ended(self.open.room(&response.to)).await?;
         let (reply, settled) = oneshot::channel();
-        self.command(Command::WaitStatus(answer.clone(), status, reply, permit))
+        self.command(Command::WaitStatus(response.clone(), status, reply, permit))
             .await?;
         self.reply(settled).await
     }
@@ -262,7 +262,7 @@ impl Client {
     /// # Errors
     /// When the client has ended.
     pub async fn set_presence(&self, presence: Presence) -> Result<(), Error> {
-        self.signal(String::new(), signal::Signal::Presence(presence))
+        self.signal(String::new(), ephemeral_event::Event::Presence(presence))
             .await
     }
 
@@ -272,7 +272,8 @@ impl Client {
     /// # Errors
     /// When the client has ended.
     pub async fn ask_presence(&self, of: impl Into<String>, own: Presence) -> Result<(), Error> {
-        self.signal(of.into(), signal::Signal::Presence(own)).await
+        self.signal(of.into(), ephemeral_event::Event::Presence(own))
+            .await
     }
 
     /// Tells another user whether this one is writing a message to him. Lost without a session. Needs a client with
@@ -281,14 +282,15 @@ impl Client {
     /// # Errors
     /// When the client has ended.
     pub async fn set_typing(&self, to: impl Into<String>, typing: bool) -> Result<(), Error> {
-        self.signal(to.into(), signal::Signal::Typing(typing)).await
+        self.signal(to.into(), ephemeral_event::Event::Typing(typing))
+            .await
     }
 
-    async fn signal(&self, to: String, signal: signal::Signal) -> Result<(), Error> {
-        let signal = Signal {
+    async fn signal(&self, to: String, signal: ephemeral_event::Event) -> Result<(), Error> {
+        let signal = EphemeralEvent {
             to,
-            signal: Some(signal),
-            ..Signal::default()
+            event: Some(signal),
+            ..EphemeralEvent::default()
         };
         self.command(Command::Signal(signal)).await
     }
@@ -335,7 +337,7 @@ impl Client {
     /// Waits until an acknowledgement up to `cursor` is committed.
     ///
     /// # Errors
-    /// When the acknowledgement was refused permanently, or the client has ended.
+    /// When the acknowledgement was rejected permanently, or the client has ended.
     pub async fn acked(&self, cursor: Cursor) -> Result<Cursor, Error> {
         let acked = Arc::clone(&self.acked);
         let permit = self.unless_ended(acked.acquire_owned()).await?;
@@ -349,7 +351,7 @@ impl Client {
     /// acknowledgement up to `up_to` is committed. This call returns when the mark is committed.
     ///
     /// # Errors
-    /// When the mark was refused permanently, or the client has ended.
+    /// When the mark was rejected permanently, or the client has ended.
     pub async fn mark_read(&self, from: impl Into<Source>, up_to: Cursor) -> Result<Cursor, Error> {
         let from = from.into();
         let permit = self.unless_ended(self.reads.room(&from.from)).await?;
@@ -402,7 +404,7 @@ fn subscribe<T: Clone>(sender: &broadcast::WeakSender<T>) -> broadcast::Receiver
     }
 }
 
-/// The future answer to one send. It is final: accepted, or refused permanently. The client retries retryable refusals itself.
+/// The future answer to one send. It is final: accepted, or rejected permanently. The client retries retryable rejections itself.
 #[derive(Debug)]
 pub struct SendHandle {
     id: String,

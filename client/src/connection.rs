@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::error::{Error, Refusal, foreign};
+use crate::error::{Error, ServerError, foreign};
 use crate::tls::{Authorities, endpoint, is_unencrypted};
 
 /// Frames buffered between the client's task and the transport.
@@ -42,14 +42,14 @@ pub(crate) enum Failure {
         after: Duration,
     },
     /// Attach again without a cursor.
-    BadCursor(Refusal),
+    BadCursor(ServerError),
     /// Never try again.
     Final(Error),
 }
 
 impl Connection {
     /// Connects to the server that greets first of the two, and also returns its name. The second server is asked only
-    /// when the first is silent: a frozen or disconnected host refuses nothing, and waiting for it would take the whole
+    /// when the first is silent: a frozen or disconnected host rejects nothing, and waiting for it would take the whole
     /// time limit. The unused session never sends another frame, so the server attaches nothing to it.
     pub(crate) async fn open_either(
         server: String,
@@ -157,33 +157,33 @@ async fn say(outbound: &mpsc::Sender<Box<ClientFrame>>, hello: v1::Hello) -> Res
 }
 
 pub(crate) fn of_goodbye(goodbye: v1::Goodbye) -> Failure {
-    let refusal = goodbye.error.map(Refusal::from);
+    let rejection = goodbye.error.map(ServerError::from);
     let elsewhere = |reason: String, pause: Option<Duration>| Failure::Elsewhere {
         reason,
         servers: goodbye.servers,
         after: Duration::from_millis(goodbye.after_ms).max(pause.unwrap_or_default()),
     };
-    match refusal {
+    match rejection {
         None => elsewhere("the server said goodbye".to_owned(), None),
-        Some(refusal) => match refusal.code {
-            Code::Unauthenticated => Failure::Final(Error::Unauthenticated(refusal)),
+        Some(rejection) => match rejection.code {
+            Code::Unauthenticated => Failure::Final(Error::Unauthenticated(rejection)),
             Code::Displaced => Failure::Final(Error::Displaced),
-            Code::BadCursor => Failure::BadCursor(refusal),
+            Code::BadCursor => Failure::BadCursor(rejection),
             // The node is broken; another node may work.
-            Code::Internal | Code::Unspecified => elsewhere(refusal.to_string(), None),
-            _ if refusal.retryable => elsewhere(refusal.to_string(), refusal.retry_after),
-            _ => Failure::Final(Error::Ended(refusal)),
+            Code::Internal | Code::Unspecified => elsewhere(rejection.to_string(), None),
+            _ if rejection.retryable => elsewhere(rejection.to_string(), rejection.retry_after),
+            _ => Failure::Final(Error::Ended(rejection)),
         },
     }
 }
 
 pub(crate) fn of_status(server: &str, status: &tonic::Status) -> Failure {
-    let refusal = |code| Refusal::of(code, status.message());
+    let rejection = |code| ServerError::of(code, status.message());
     match status.code() {
         tonic::Code::Unauthenticated => {
-            Failure::Final(Error::Unauthenticated(refusal(Code::Unauthenticated)))
+            Failure::Final(Error::Unauthenticated(rejection(Code::Unauthenticated)))
         }
-        tonic::Code::InvalidArgument => Failure::Final(Error::Ended(refusal(Code::Invalid))),
+        tonic::Code::InvalidArgument => Failure::Final(Error::Ended(rejection(Code::Invalid))),
         _ => Failure::Lost(foreign(server, status)),
     }
 }

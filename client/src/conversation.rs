@@ -1,6 +1,6 @@
 //! One conversation: its unanswered messages, in order and numbered, and how they are sent and sent again.
 //!
-//! Messages are never reordered. After a retryable refusal the conversation stalls until everything in flight is
+//! Messages are never reordered. After a retryable rejection the conversation stalls until everything in flight is
 //! answered, pauses, and then continues from its first unanswered message, with the same ids. It continues under a new
 //! chain when the server no longer knows the chain, or expects a position before the first unanswered message. A new
 //! chain is always safe, because the server recognizes a message by its id.
@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::backoff::Backoff;
 use crate::clock::ServerClock;
-use crate::error::{Error, Refusal};
+use crate::error::{Error, ServerError};
 use crate::limits::Permit;
 use crate::message::{Answer, Outgoing};
 
@@ -27,9 +27,9 @@ pub(crate) enum Taken {
     /// Final, and passed to the caller.
     Settled,
     /// The message must be sent again after a pause, for this reason.
-    Retry(Refusal),
+    Retry(ServerError),
     /// The server's clock is wrong or was measured wrongly: connect to another server, then send again.
-    Remeasure(Refusal),
+    Remeasure(ServerError),
 }
 
 #[derive(Debug)]
@@ -158,51 +158,51 @@ impl Conversation {
         Some(v1::Send {
             id: message.id.clone(),
             to: to.to_owned(),
-            chain: self.chain,
+            producer_id: self.chain,
             position: pending.position,
             kind: message.kind as i32,
             body: message.body.clone(),
             sent_at_ms,
             ttl_ms: message.ttl_ms,
             urgent: message.urgent,
-            about: message.about.clone(),
+            relates_to: message.about.clone(),
             status_of: None,
             last_removal: None,
         })
     }
 
-    pub(crate) fn answer(&mut self, answer: v1::SendAnswer, now: Instant) -> Taken {
-        let Some(index) = self.find(&answer.id) else {
+    pub(crate) fn answer(&mut self, response: v1::SendResponse, now: Instant) -> Taken {
+        let Some(index) = self.find(&response.id) else {
             return Taken::Stray;
         };
         self.in_flight -= 1;
-        let status = answer.status();
-        let expected = answer.error.as_ref().map(|error| error.expected_position);
-        let refusal = answer.error.map(Refusal::from);
+        let status = response.status();
+        let expected = response.error.as_ref().map(|error| error.expected_position);
+        let rejection = response.error.map(ServerError::from);
         let pending = &mut self.unanswered[index];
         pending.in_flight = false;
-        let refusal = match (status, refusal) {
-            (Status::Refused, refusal) => refusal.unwrap_or_else(|| {
-                Refusal::of(Code::Internal, "the server refused without a reason")
+        let rejection = match (status, rejection) {
+            (Status::Rejected, rejection) => rejection.unwrap_or_else(|| {
+                ServerError::of(Code::Internal, "the server rejected without a reason")
             }),
             (Status::Unspecified, _) => {
-                Refusal::of(Code::Internal, "the server answered without a status")
+                ServerError::of(Code::Internal, "the server answered without a status")
             }
             (status, _) => {
                 self.backoff.reset();
-                self.settle(index, status, answer.place, None);
+                self.settle(index, status, response.message_ref, None);
                 return Taken::Settled;
             }
         };
-        if refusal.retryable {
-            return self.stand_still(refusal, expected, now);
+        if rejection.retryable {
+            return self.stand_still(rejection, expected, now);
         }
-        if refusal.code == Code::Internal {
+        if rejection.code == Code::Internal {
             // It is unknown whether the server used this position, so the messages behind it get a new chain.
             self.stall.get_or_insert_default().new_chain = true;
         }
         self.backoff.reset();
-        self.settle(index, Status::Refused, None, Some(refusal));
+        self.settle(index, Status::Rejected, None, Some(rejection));
         Taken::Settled
     }
 
@@ -211,14 +211,14 @@ impl Conversation {
         index: usize,
         status: Status,
         place: Option<v1::Cursor>,
-        error: Option<Refusal>,
+        error: Option<ServerError>,
     ) {
         let Some(pending) = self.unanswered.remove(index) else {
             return;
         };
         self.next -= 1;
         self.ids.remove(&pending.message.id);
-        let answer = Answer {
+        let response = Answer {
             id: pending.message.id,
             to: pending.message.to,
             status,
@@ -227,12 +227,17 @@ impl Conversation {
             watch: pending.watch,
         };
         for reply in pending.replies {
-            let _ = reply.send(Ok(answer.clone()));
+            let _ = reply.send(Ok(response.clone()));
         }
     }
 
-    fn stand_still(&mut self, refusal: Refusal, expected: Option<u64>, now: Instant) -> Taken {
-        // One pause for a burst of refusals: the messages behind the first get POSITION_GAP only because of it.
+    fn stand_still(
+        &mut self,
+        rejection: ServerError,
+        expected: Option<u64>,
+        now: Instant,
+    ) -> Taken {
+        // One pause for a burst of rejections: the messages behind the first get POSITION_GAP only because of it.
         let first = self.stall.is_none();
         if first {
             let pending = self.unanswered.iter_mut();
@@ -240,26 +245,26 @@ impl Conversation {
             permits.for_each(Permit::stand_aside);
         }
         let stall = self.stall.get_or_insert_default();
-        let positions = matches!(refusal.code, Code::PositionGap | Code::UnknownChain);
-        match refusal.code {
+        let positions = matches!(rejection.code, Code::PositionGap | Code::UnknownProducer);
+        match rejection.code {
             Code::PositionGap => stall.expected = expected,
-            Code::UnknownChain => stall.new_chain = true,
+            Code::UnknownProducer => stall.new_chain = true,
             _ => {}
         }
         if first || (!positions && stall.until.is_none()) {
             // A wrong position needs no pause, unless it occurs repeatedly.
             let pause = self.backoff.pause();
-            let pause = pause.max(refusal.retry_after.unwrap_or_default());
+            let pause = pause.max(rejection.retry_after.unwrap_or_default());
             stall.until = (!positions || !self.backoff.is_first()).then(|| now + pause);
         }
-        if refusal.code == Code::ClockAhead {
+        if rejection.code == Code::ClockAhead {
             for pending in &mut self.unanswered {
                 // The time may only decrease: with a later time an id would outlive the server's memory of it.
                 pending.sent_at_max = pending.sent_at_ms.take().or(pending.sent_at_max);
             }
-            Taken::Remeasure(refusal)
+            Taken::Remeasure(rejection)
         } else {
-            Taken::Retry(refusal)
+            Taken::Retry(rejection)
         }
     }
 
@@ -280,8 +285,8 @@ impl Conversation {
         }
     }
 
-    /// Refuses messages that are too large and were never sent, and returns their number. Nothing is in flight.
-    pub(crate) fn refuse_unsent_above(&mut self, bytes_max: usize) -> usize {
+    /// Rejects messages that are too large and were never sent, and returns their number. Nothing is in flight.
+    pub(crate) fn reject_unsent_above(&mut self, bytes_max: usize) -> usize {
         let before = self.unanswered.len();
         for pending in std::mem::take(&mut self.unanswered) {
             let unsent = pending.sent_at_ms.is_none() && pending.sent_at_max.is_none();
@@ -290,17 +295,17 @@ impl Conversation {
                 continue;
             }
             self.ids.remove(&pending.message.id);
-            let answer = too_large(pending.message);
+            let response = too_large(pending.message);
             for reply in pending.replies {
-                let _ = reply.send(Ok(answer.clone()));
+                let _ = reply.send(Ok(response.clone()));
             }
         }
-        let refused = before - self.unanswered.len();
-        if refused > 0 {
-            // The positions of the refused messages would be gaps.
+        let rejected = before - self.unanswered.len();
+        if rejected > 0 {
+            // The positions of the rejected messages would be gaps.
             self.renumber();
         }
-        refused
+        rejected
     }
 
     /// Answers every unanswered message with this error.
@@ -338,9 +343,9 @@ pub(crate) fn too_large(message: Outgoing) -> Answer {
     Answer {
         id: message.id,
         to: message.to,
-        status: Status::Refused,
+        status: Status::Rejected,
         place: None,
-        error: Some(Refusal::of(Code::TooLarge, why)),
+        error: Some(ServerError::of(Code::TooLarge, why)),
         watch: 0,
     }
 }

@@ -14,7 +14,7 @@ use crate::acks::{self, Wanted};
 use crate::backoff::Backoff;
 use crate::clock::Sleep;
 use crate::connection::{Connection, Failure, of_goodbye, of_status};
-use crate::error::{Error, Trouble};
+use crate::error::{ConnectionState, Error};
 use crate::limits::Permit;
 use crate::message::{Answer, Cursor, Event, Incoming, Outgoing, Receipt, Source};
 use crate::options::Options;
@@ -33,7 +33,7 @@ pub(crate) enum Command {
     Read(Source, Cursor, read_marks::Reply, Permit),
     WaitStatus(Answer, Status, receipts::Reply, Permit),
     WaitAcked(Cursor, acks::Reply, OwnedSemaphorePermit),
-    Signal(v1::Signal),
+    Signal(v1::EphemeralEvent),
     Close(oneshot::Sender<()>),
 }
 
@@ -56,11 +56,11 @@ pub(crate) struct Caller {
     pub(crate) wanted: watch::Receiver<Wanted>,
     pub(crate) wanted_sender: watch::Sender<Wanted>,
     pub(crate) entries: mpsc::Sender<Box<Incoming>>,
-    pub(crate) signals: mpsc::Sender<Box<v1::Signal>>,
+    pub(crate) signals: mpsc::Sender<Box<v1::EphemeralEvent>>,
     pub(crate) receipts: broadcast::Sender<Receipt>,
     pub(crate) events: broadcast::Sender<Event>,
     pub(crate) standing: watch::Sender<Standing>,
-    pub(crate) trouble: watch::Sender<Option<Trouble>>,
+    pub(crate) trouble: watch::Sender<Option<ConnectionState>>,
     pub(crate) dropped: CancellationToken,
 }
 
@@ -77,8 +77,8 @@ pub(crate) struct Driver {
     caller: Caller,
     state: State,
     backoff: Backoff,
-    /// Attach without a cursor, because the server refused the client's cursor.
-    cursor_refused: bool,
+    /// Attach without a cursor, because the server rejected the client's cursor.
+    cursor_rejected: bool,
     closing: Option<Closing>,
 }
 
@@ -98,7 +98,7 @@ impl Driver {
         Self {
             state: State::new(options.clone(), caller.wanted.clone()),
             backoff: Backoff::new(options.backoff_min, options.backoff_max),
-            cursor_refused: false,
+            cursor_rejected: false,
             closing: None,
             options,
             caller,
@@ -146,7 +146,7 @@ impl Driver {
         match end {
             End::Closed => Error::Closed,
             End::Failed(Failure::Final(error)) => error,
-            End::Failed(Failure::BadCursor(refusal)) => Error::Ended(refusal),
+            End::Failed(Failure::BadCursor(rejection)) => Error::Ended(rejection),
             End::Failed(Failure::Lost(reason) | Failure::Elsewhere { reason, .. }) => {
                 Error::Unreachable(reason)
             }
@@ -195,8 +195,8 @@ impl Driver {
             let pause = match end {
                 End::Closed => return Error::Closed,
                 End::Failed(Failure::Final(error)) => return error,
-                End::Failed(Failure::BadCursor(refusal)) if self.cursor_refused => {
-                    return Error::Ended(refusal);
+                End::Failed(Failure::BadCursor(rejection)) if self.cursor_rejected => {
+                    return Error::Ended(rejection);
                 }
                 End::Failed(failure) => self.failed(failure, failures, &mut servers),
             };
@@ -222,11 +222,11 @@ impl Driver {
                 servers.hint(&others);
                 (reason, after.max(self.backoff.pause()))
             }
-            Failure::BadCursor(refusal) => {
-                self.cursor_refused = true;
+            Failure::BadCursor(rejection) => {
+                self.cursor_rejected = true;
                 self.state.inbox.reset();
                 let _ = self.caller.events.send(Event::CursorReset);
-                (refusal.to_string(), Duration::ZERO)
+                (rejection.to_string(), Duration::ZERO)
             }
             Failure::Final(error) => (error.to_string(), Duration::ZERO),
         };
@@ -234,7 +234,7 @@ impl Driver {
         self.caller.standing.send_replace(Standing::Connecting);
         self.caller
             .trouble
-            .send_replace(Some(Trouble::Disconnected(reason.clone())));
+            .send_replace(Some(ConnectionState::Disconnected(reason.clone())));
         let _ = self.caller.events.send(Event::Disconnected { reason });
         pause
     }
@@ -243,7 +243,7 @@ impl Driver {
         let cursor = self
             .state
             .attach_cursor()
-            .filter(|_| !self.cursor_refused)
+            .filter(|_| !self.cursor_rejected)
             .map(Into::into);
         v1::Hello {
             user: self.options.credentials.user.clone(),
@@ -274,7 +274,7 @@ impl Driver {
             });
         }
         self.state.connected(&welcome, Instant::now());
-        self.cursor_refused = false;
+        self.cursor_rejected = false;
         tracing::debug!(node = welcome.node, "session");
         self.caller.trouble.send_replace(None);
         self.caller.standing.send_replace(Standing::Up {
@@ -341,12 +341,12 @@ impl Driver {
                     .trouble
                     .send_if_modified(|trouble| trouble.take().is_some());
             }
-            Effect::Refused(refusal) => {
-                // The caller cannot act on POSITION_GAP; the refusal that caused the gap is reported instead.
-                if refusal.code != v1::Code::PositionGap {
+            Effect::Rejected(rejection) => {
+                // The caller cannot act on POSITION_GAP; the rejection that caused the gap is reported instead.
+                if rejection.code != v1::Code::PositionGap {
                     self.caller
                         .trouble
-                        .send_replace(Some(Trouble::Refused(refusal)));
+                        .send_replace(Some(ConnectionState::Rejected(rejection)));
                 }
             }
             Effect::Tell(event) => {
@@ -428,8 +428,8 @@ impl Driver {
                 self.state.reads.push(from, up_to, reply, permit);
                 self.state.reads.rewind(&self.caller.wanted.borrow().rewind);
             }
-            Command::WaitStatus(answer, status, reply, permit) => {
-                self.state.ticks.wait(answer, status, reply, permit);
+            Command::WaitStatus(response, status, reply, permit) => {
+                self.state.ticks.wait(response, status, reply, permit);
             }
             Command::WaitAcked(cursor, reply, permit) => {
                 let cursor = self.caller.wanted.borrow().rewind.map(cursor);

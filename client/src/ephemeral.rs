@@ -2,23 +2,23 @@
 
 use std::collections::VecDeque;
 
-use roost_api::v1::{Presence, Signal, signal};
+use roost_api::v1::{EphemeralEvent, Presence, ephemeral_event};
 
 /// Signals that wait to be sent. Beyond it, the oldest is dropped.
 const WAITING_MAX: usize = 16;
 
 #[derive(Debug, Default)]
 pub(crate) struct Signals {
-    waiting: VecDeque<Signal>,
+    waiting: VecDeque<EphemeralEvent>,
     presence: Presence,
     /// What the server knows in this session.
     told: Presence,
 }
 
 impl Signals {
-    pub(crate) fn push(&mut self, signal: Signal) {
-        match signal.signal {
-            Some(signal::Signal::Presence(presence)) if signal.to.is_empty() => {
+    pub(crate) fn push(&mut self, signal: EphemeralEvent) {
+        match signal.event {
+            Some(ephemeral_event::Event::Presence(presence)) if signal.to.is_empty() => {
                 self.presence = presence;
             }
             _ => {
@@ -40,14 +40,14 @@ impl Signals {
         self.presence != self.told || !self.waiting.is_empty()
     }
 
-    pub(crate) fn next(&mut self) -> Option<Signal> {
+    pub(crate) fn next(&mut self) -> Option<EphemeralEvent> {
         if self.presence == self.told {
             return self.waiting.pop_front();
         }
         self.told = self.presence.clone();
-        Some(Signal {
-            signal: Some(signal::Signal::Presence(self.told.clone())),
-            ..Signal::default()
+        Some(EphemeralEvent {
+            event: Some(ephemeral_event::Event::Presence(self.told.clone())),
+            ..EphemeralEvent::default()
         })
     }
 }
@@ -56,21 +56,21 @@ impl Signals {
 mod tests {
     use super::*;
 
-    fn of(signal: signal::Signal) -> Signal {
-        Signal {
-            signal: Some(signal),
-            ..Signal::default()
+    fn of(signal: ephemeral_event::Event) -> EphemeralEvent {
+        EphemeralEvent {
+            event: Some(signal),
+            ..EphemeralEvent::default()
         }
     }
 
     #[test]
     fn each_session_is_told_of_the_presence_once() {
         let mut signals = Signals::default();
-        let online = of(signal::Signal::Presence(Presence {
+        let online = of(ephemeral_event::Event::Presence(Presence {
             online: true,
             ..Presence::default()
         }));
-        let typing = of(signal::Signal::Typing(true));
+        let typing = of(ephemeral_event::Event::Typing(true));
         signals.push(typing.clone());
         signals.push(online.clone());
         assert_eq!(signals.next(), Some(online.clone()));

@@ -1,4 +1,4 @@
-//! Errors: why a session ended, and why a server refused a request.
+//! Errors: why a session ended, and why a server rejected a request.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,9 +8,9 @@ use roost_api::v1::{self, Code};
 use crate::servers::Unusable;
 use crate::tls::NoAuthorities;
 
-/// A server's refusal of a request.
+/// A server's rejection of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
+pub struct ServerError {
     /// Stable; `docs/PROTOCOL.md` explains each code.
     pub code: Code,
     /// Text for people.
@@ -21,7 +21,7 @@ pub struct Refusal {
     pub retry_after: Option<Duration>,
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for ServerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.code.as_str_name())?;
         if !self.message.is_empty() {
@@ -31,10 +31,10 @@ impl fmt::Display for Refusal {
     }
 }
 
-impl std::error::Error for Refusal {}
+impl std::error::Error for ServerError {}
 
-impl Refusal {
-    /// A refusal that this library makes itself.
+impl ServerError {
+    /// A rejection that this library makes itself.
     pub fn of(code: Code, message: impl Into<String>) -> Self {
         Self {
             code,
@@ -45,7 +45,7 @@ impl Refusal {
     }
 }
 
-impl From<v1::Error> for Refusal {
+impl From<v1::Error> for ServerError {
     fn from(error: v1::Error) -> Self {
         let code = error.code();
         Self {
@@ -71,7 +71,7 @@ pub enum Error {
     #[error(
         "the server does not accept these credentials ({0}): sign up again, or link this device again"
     )]
-    Unauthenticated(Refusal),
+    Unauthenticated(ServerError),
     /// A newer session of the same device now receives the queue.
     #[error(
         "another session of this device has taken over the queue: end one of them, or add a device of its own"
@@ -79,10 +79,10 @@ pub enum Error {
     Displaced,
     /// The server ended the session for a reason that a retry cannot remove.
     #[error("the server ended the session: {0}")]
-    Ended(Refusal),
-    /// The server refused the operation.
+    Ended(ServerError),
+    /// The server rejected the operation.
     #[error("{0}")]
-    Refused(#[from] Refusal),
+    Rejected(#[from] ServerError),
     /// No server answers; the client keeps trying.
     #[error("no server can be reached: {0}")]
     Unreachable(String),
@@ -112,7 +112,7 @@ impl Error {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Unreachable(_) => true,
-            Self::Refused(refusal) => refusal.retryable,
+            Self::Rejected(rejection) => rejection.retryable,
             Self::Unauthenticated(_)
             | Self::Displaced
             | Self::Ended(_)
@@ -134,18 +134,18 @@ pub(crate) fn foreign(server: &str, status: &tonic::Status) -> String {
 
 /// A current problem, while the client keeps trying.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Trouble {
+pub enum ConnectionState {
     /// There is no session. The text says why the last attempt failed or the last session ended.
     Disconnected(String),
-    /// There is a session. This is the last retryable refusal since the last success.
-    Refused(Refusal),
+    /// There is a session. This is the last retryable rejection since the last success.
+    Rejected(ServerError),
 }
 
-impl fmt::Display for Trouble {
+impl fmt::Display for ConnectionState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Disconnected(why) => write!(f, "no session: {why}"),
-            Self::Refused(refusal) => write!(f, "{refusal}"),
+            Self::Rejected(rejection) => write!(f, "{rejection}"),
         }
     }
 }

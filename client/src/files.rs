@@ -20,9 +20,9 @@ use tonic::codegen::http::request::Builder;
 use tonic::codegen::http::{Method, Request, Response, StatusCode, header};
 use tonic::transport::Channel;
 
-use crate::accounts::OwnAccount;
+use crate::accounts::AccountClient;
 use crate::display_names::clean_name;
-use crate::error::{Error, Refusal};
+use crate::error::{Error, ServerError};
 use crate::rpc::CallError;
 use crate::servers::Servers;
 use crate::thumbnail;
@@ -48,7 +48,7 @@ enum Failed {
     Never(Error),
 }
 
-impl OwnAccount {
+impl AccountClient {
     /// Uploads a file that the user or group `to` may read. Returns what a message of [`Kind::File`](crate::Kind::File) says about it;
     /// send it as the encoded body. The file is then on the disks of a majority of its nodes. `progress` is told how many bytes are
     /// stored, of how many.
@@ -75,7 +75,7 @@ impl OwnAccount {
             r#type: kind.to_owned(),
             size,
             digest: digest.into(),
-            preview: preview.jpeg.into(),
+            thumbnail: preview.jpeg.into(),
             width: preview.width,
             height: preview.height,
             ..File::default()
@@ -111,8 +111,8 @@ impl OwnAccount {
                         .to_owned();
                 }
                 let look = |request: Builder| request.method(Method::HEAD).uri(&place);
-                let answer = self.ask(&mut channel, look, Bytes::new()).await?;
-                let before = std::mem::replace(&mut stored, offset(&answer)?);
+                let response = self.ask(&mut channel, look, Bytes::new()).await?;
+                let before = std::mem::replace(&mut stored, offset(&response)?);
                 if stored > before {
                     attempts.progress();
                 }
@@ -124,8 +124,8 @@ impl OwnAccount {
                         let request = request.header("upload-offset", stored);
                         request.header(header::CONTENT_TYPE, "application/offset+octet-stream")
                     };
-                    let answer = self.ask(&mut channel, patch, piece).await?;
-                    stored = offset(&answer)?;
+                    let response = self.ask(&mut channel, patch, piece).await?;
+                    stored = offset(&response)?;
                     attempts.progress();
                     progress(stored, size);
                 }
@@ -142,7 +142,7 @@ impl OwnAccount {
     /// new file's path; its name is that of the message, made safe. `progress` is told how many bytes are here, of how many.
     ///
     /// # Errors
-    /// [`Error::Refused`] if there is no such file any more, or it is not the one that the message is about. When the directory cannot be
+    /// [`Error::Rejected`] if there is no such file any more, or it is not the one that the message is about. When the directory cannot be
     /// written, or no server answers.
     pub async fn download(
         &self,
@@ -177,7 +177,7 @@ impl OwnAccount {
     /// needs it, it is deleted.
     ///
     /// # Errors
-    /// [`Error::Refused`] if the message names no file. When no server answers.
+    /// [`Error::Rejected`] if the message names no file. When no server answers.
     pub async fn release(&self, from: &str, file: &File) -> Result<(), Error> {
         check_id(file)?;
         let place = format!("/media/{from}/{}/release", file.id);
@@ -191,7 +191,7 @@ impl OwnAccount {
             match attempt.await {
                 // It is deleted already.
                 Ok(())
-                | Err(Failed::Never(Error::Refused(Refusal {
+                | Err(Failed::Never(Error::Rejected(ServerError {
                     code: Code::NotFound,
                     ..
                 }))) => return Ok(()),
@@ -253,7 +253,7 @@ impl OwnAccount {
         target.sync_all().await.map_err(unwritable)?;
         if digest.finish().as_ref() != file.digest {
             let why = "the file is not the one that the message is about";
-            return Err(Refusal::of(Code::Invalid, why).into());
+            return Err(ServerError::of(Code::Invalid, why).into());
         }
         Ok(())
     }
@@ -261,7 +261,7 @@ impl OwnAccount {
     async fn channel(&self, servers: &mut Servers) -> Result<Channel, Failed> {
         let channel = self.calls.connect(servers).await;
         channel.map_err(|error| match error {
-            CallError::Refused(refusal) => Failed::Later(refusal.message),
+            CallError::Rejected(rejection) => Failed::Later(rejection.message),
             error @ CallError::Invalid(_) => Failed::Never(error.into()),
         })
     }
@@ -289,11 +289,11 @@ impl OwnAccount {
                 .await
                 .map_err(|error| unreachable(&error))
         };
-        let answer = timeout(ANSWER_WITHIN, answering).await;
-        let answer = answer.map_err(|_| later("the server does not answer"))??;
-        let status = answer.status();
+        let response = timeout(ANSWER_WITHIN, answering).await;
+        let response = response.map_err(|_| later("the server does not answer"))??;
+        let status = response.status();
         let code = match status {
-            status if status.is_success() => return Ok(answer),
+            status if status.is_success() => return Ok(response),
             StatusCode::NOT_FOUND => Some(Code::NotFound),
             StatusCode::PAYLOAD_TOO_LARGE => Some(Code::TooLarge),
             StatusCode::INSUFFICIENT_STORAGE => Some(Code::QueueFull),
@@ -302,7 +302,7 @@ impl OwnAccount {
             StatusCode::BAD_REQUEST | StatusCode::RANGE_NOT_SATISFIABLE => Some(Code::Invalid),
             _ => None,
         };
-        let text = answer
+        let text = response
             .into_body()
             .collect()
             .await
@@ -313,7 +313,7 @@ impl OwnAccount {
         let text: serde_json::Value = text.unwrap_or_default();
         let why = text["message"].as_str().unwrap_or_default();
         Err(match code {
-            Some(code) => Failed::Never(CallError::Refused(Refusal::of(code, why)).into()),
+            Some(code) => Failed::Never(CallError::Rejected(ServerError::of(code, why)).into()),
             None => Failed::Later(format!("the server answers {status}: {why}")),
         })
     }
@@ -351,8 +351,8 @@ impl Attempts {
 /// The sender of a message chooses the id, and it becomes a part of URLs.
 fn check_id(file: &File) -> Result<(), Error> {
     let is_id = file.id.len() == ID_DIGITS && file.id.bytes().all(|it| it.is_ascii_hexdigit());
-    let refused = || Refusal::of(Code::Invalid, "the message names no file").into();
-    is_id.then_some(()).ok_or_else(refused)
+    let rejected = || ServerError::of(Code::Invalid, "the message names no file").into();
+    is_id.then_some(()).ok_or_else(rejected)
 }
 
 fn unwritable(path: &Path, error: &std::io::Error) -> Error {
@@ -363,8 +363,8 @@ fn later(why: &str) -> Failed {
     Failed::Later(why.to_owned())
 }
 
-fn offset(answer: &Response<Body>) -> Result<u64, Failed> {
-    let offset = answer.headers().get("upload-offset");
+fn offset(response: &Response<Body>) -> Result<u64, Failed> {
+    let offset = response.headers().get("upload-offset");
     let offset = offset.and_then(|offset| offset.to_str().ok()?.parse().ok());
     offset.ok_or_else(|| later("the server does not say how much it has"))
 }

@@ -70,7 +70,7 @@ impl Inbox {
         self.received = self.received.or(cursor);
     }
 
-    /// The server refused the client's cursor: continue from the server's own.
+    /// The server rejected the client's cursor: continue from the server's own.
     pub(crate) fn reset(&mut self) {
         self.received = None;
     }

@@ -3,9 +3,9 @@
 //! [`Client::connect`] starts one background task. The task keeps one session with the cluster and reconnects as long
 //! as the client lives: to any server of the list, sending everything unanswered again in order, with the same ids. The
 //! handle from [`Client::send`] answers when the message is accepted (fsynced on a majority of the recipient's shard)
-//! or refused permanently; the client itself retries retryable refusals. [`Client::entries`] yields every entry of the
+//! or rejected permanently; the client itself retries retryable rejections. [`Client::entries`] yields every entry of the
 //! queue once. [`Client::ack`] tells the server which entries the caller has stored. [`Accounts`] signs up users and
-//! devices, and [`OwnAccount`] changes the account of a device.
+//! devices, and [`AccountClient`] changes the account of a device.
 //!
 //! While the process lives, the client guarantees order per conversation, one answer per message, and every entry once.
 //! It never drops anything silently, never retries under another id, and keeps nothing on disk but [`Credentials`].
@@ -50,19 +50,19 @@ mod thumbnail;
 mod tls;
 mod window;
 
-pub use accounts::{Accounts, OwnAccount, SentPin};
+pub use accounts::{AccountClient, Accounts, SentPin};
 pub use client::{Client, SendHandle};
 pub use credentials::{Credentials, CredentialsError, NewDevice};
 pub use display_names::clean_name;
-pub use error::{Error, Refusal, Trouble};
+pub use error::{ConnectionState, Error, ServerError};
 pub use message::{
     Accepted, Answer, Cursor, Delivery, Event, Incoming, LOST_RANGE_MIN, Receipt, Source, file_of,
     notice_text, role_text, text_of,
 };
 pub use options::{AttachOptions, Options, SendOptions};
 pub use roost_api::v1::{
-    Code, Contact, Envelope, File, Kind, Presence, Reference, Relation, Signal, Status,
-    Subscription, signal,
+    Code, Contact, Envelope, EphemeralEvent, File, Kind, Presence, Reference, Relation, Status,
+    Subscription, ephemeral_event,
 };
 pub use streams::{Entries, Events, Lagged, Receipts, Signals};
 pub use tls::Trust;

@@ -7,7 +7,7 @@ use prost::Message as _;
 use roost_api::v1::{self, Kind, Status};
 
 use crate::clock::Moment;
-use crate::error::Refusal;
+use crate::error::ServerError;
 
 /// A position in a user's queue, ordered by incarnation, then by `seq`.
 #[derive(
@@ -48,19 +48,19 @@ impl From<Cursor> for v1::Cursor {
     }
 }
 
-/// The final answer to one send: accepted (or a later status), or refused permanently.
+/// The final answer to one send: accepted (or a later status), or rejected permanently.
 #[derive(Clone, Debug)]
 pub struct Answer {
     /// The message's id.
     pub id: String,
     /// Its recipient.
     pub to: String,
-    /// `Accepted` or a later status, `Expired`, or `Refused`.
+    /// `Accepted` or a later status, `Expired`, or `Rejected`.
     pub status: Status,
     /// The entry's place in the recipient's queue, if it was accepted.
     pub place: Option<Cursor>,
-    /// Why it was refused.
-    pub error: Option<Refusal>,
+    /// Why it was rejected.
+    pub error: Option<ServerError>,
     /// The watch during which the message was last sent; 0 for none.
     pub(crate) watch: u64,
 }
@@ -75,7 +75,7 @@ impl Answer {
         )
     }
 
-    /// Whether the message has reached `status`, or never will because it expired or was refused.
+    /// Whether the message has reached `status`, or never will because it expired or was rejected.
     #[must_use]
     pub fn has_reached(&self, status: Status) -> bool {
         self.status as i32 >= status as i32 && self.status != Status::Unspecified
@@ -223,7 +223,7 @@ impl From<&v1::Envelope> for Source {
         } else {
             Self {
                 from: envelope.group.clone(),
-                place: envelope.place.map(Cursor::from),
+                place: envelope.message_ref.map(Cursor::from),
             }
         }
     }
@@ -248,7 +248,7 @@ pub fn text_of(envelope: &v1::Envelope) -> Option<Cow<'_, str>> {
         Kind::Stanza | Kind::File => Some(Cow::from(match file_of(envelope) {
             Some(file) => {
                 let shown = format!("{} ({})", file.name, size_text(file.size));
-                match &file.text[..] {
+                match &file.caption[..] {
                     "" => shown,
                     text => format!("{shown}: {text}"),
                 }
@@ -371,7 +371,7 @@ pub fn role_text(role: v1::GroupRole) -> &'static str {
 
 fn contact_text(changed: &v1::ContactNotice) -> String {
     let user = changed.contact.as_ref().map_or("", |contact| &contact.user);
-    match changed.step() {
+    match changed.action() {
         v1::Subscription::Subscribe => format!("{user} asks to see when you are online"),
         v1::Subscription::Subscribed => format!("{user} lets you see their presence"),
         v1::Subscription::Unsubscribe => {
@@ -409,7 +409,7 @@ impl From<v1::Receipt> for Receipt {
             status: receipt.status(),
             incarnation: receipt.incarnation,
             up_to_seq: receipt.up_to_seq,
-            exactly: pairs(&receipt.exactly),
+            exactly: pairs(&receipt.ranges),
             lost: pairs(&receipt.lost),
             peer: receipt.peer,
         }
@@ -438,9 +438,9 @@ pub enum Event {
         /// Acknowledge this revision like any other.
         up_to: u64,
     },
-    /// The server refused an acknowledgement permanently.
-    AckRefused(Refusal),
-    /// The server refused the client's cursor. Reading continues at the server's cursor.
+    /// The server rejected an acknowledgement permanently.
+    AckRejected(ServerError),
+    /// The server rejected the client's cursor. Reading continues at the server's cursor.
     CursorReset,
     /// The client has ended.
     Ended(crate::Error),

@@ -34,7 +34,7 @@ pub struct Options {
     pub pending_max: usize,
     /// The same for messages to one recipient, so that a stalled conversation leaves room for the others.
     pub conversation_pending_max: usize,
-    /// Maximum number of messages in stalled conversations, in which the server has refused a message for now. They do
+    /// Maximum number of messages in stalled conversations, in which the server has rejected a message for now. They do
     /// not count in `pending_max`; messages beyond this limit do.
     pub standing_max: usize,
     /// Maximum number of messages whose status callers wait for. Beyond it [`wait_status`](crate::Client::wait_status)
@@ -170,7 +170,7 @@ pub struct SendOptions {
     /// The earlier message that this one answers, reacts to, edits or deletes.
     pub about: Option<Reference>,
     /// When the id was made, in milliseconds since the Unix epoch. For callers that keep ids across restarts: the
-    /// server refuses an id that is too old to be remembered, instead of accepting the message twice. `None`: now.
+    /// server rejects an id that is too old to be remembered, instead of accepting the message twice. `None`: now.
     pub sent_at_ms: Option<u64>,
 }
 

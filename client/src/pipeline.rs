@@ -44,13 +44,13 @@ impl Pipeline {
         }
     }
 
-    /// Sets the largest body that the server accepts. A larger body is refused here and never sent, because a frame
+    /// Sets the largest body that the server accepts. A larger body is rejected here and never sent, because a frame
     /// beyond the server's limit would end the stream with everything else on it. A message that was sent before may
     /// have been accepted under another limit, so only the server can answer it.
     pub(crate) fn limit_bodies(&mut self, bytes_max: usize) {
         self.body_bytes_max = Some(bytes_max);
         for conversation in self.conversations.values_mut() {
-            self.pending -= conversation.refuse_unsent_above(bytes_max);
+            self.pending -= conversation.reject_unsent_above(bytes_max);
         }
     }
 
@@ -119,14 +119,14 @@ impl Pipeline {
             .is_some_and(|conversation| conversation.is_in_flight(id))
     }
 
-    pub(crate) fn answer(&mut self, answer: v1::SendAnswer, now: Instant) -> Taken {
-        let Some(to) = self.name(&answer.to) else {
+    pub(crate) fn answer(&mut self, response: v1::SendResponse, now: Instant) -> Taken {
+        let Some(to) = self.name(&response.to) else {
             return Taken::Stray;
         };
         let Some(conversation) = self.conversations.get_mut(&to) else {
             return Taken::Stray;
         };
-        let taken = conversation.answer(answer, now);
+        let taken = conversation.answer(response, now);
         if taken == Taken::Settled {
             self.pending -= 1;
         }

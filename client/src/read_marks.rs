@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::backoff::Backoff;
-use crate::error::{Error, Refusal};
+use crate::error::{Error, ServerError};
 use crate::inbox::Rewind;
 use crate::limits::Permit;
 use crate::message::{Cursor, Source};
@@ -107,7 +107,7 @@ impl Reads {
         Some(v1::ReadMark {
             from: from.clone(),
             up_to: Some(up_to.into()),
-            place: place.map(Into::into),
+            message_ref: place.map(Into::into),
         })
     }
 
@@ -118,29 +118,29 @@ impl Reads {
             .min()
     }
 
-    pub(crate) fn answer(&mut self, answer: v1::ReadAnswer, now: Instant) {
-        let Some(conversation) = self.conversations.get_mut(&answer.from) else {
+    pub(crate) fn answer(&mut self, response: v1::ReadResponse, now: Instant) {
+        let Some(conversation) = self.conversations.get_mut(&response.from) else {
             return;
         };
         let Some(asked) = conversation.in_flight.take() else {
             return;
         };
-        match answer.error.map(Refusal::from) {
+        match response.error.map(ServerError::from) {
             None => {
                 conversation.not_before = None;
                 conversation.backoff.reset();
-                let up_to = answer.up_to.map_or(asked, Cursor::from);
+                let up_to = response.up_to.map_or(asked, Cursor::from);
                 conversation.settle(asked, &Ok(up_to));
             }
-            Some(refusal) if refusal.retryable => {
+            Some(rejection) if rejection.retryable => {
                 let pause = conversation.backoff.pause();
-                let pause = pause.max(refusal.retry_after.unwrap_or_default());
+                let pause = pause.max(rejection.retry_after.unwrap_or_default());
                 conversation.not_before = Some(now + pause);
             }
-            Some(refusal) => conversation.settle(asked, &Err(Error::Refused(refusal))),
+            Some(rejection) => conversation.settle(asked, &Err(Error::Rejected(rejection))),
         }
         if conversation.waiting.is_empty() {
-            self.conversations.remove(&answer.from);
+            self.conversations.remove(&response.from);
         }
     }
 

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::backoff::Backoff;
-use crate::error::{Error, Refusal};
+use crate::error::{Error, ServerError};
 use crate::limits::Permit;
 use crate::message::{Answer, Cursor, Receipt};
 use crate::status_queries::Questions;
@@ -85,18 +85,18 @@ impl Ticks {
     }
 
     /// Waits until the message has reached `status`, or never will.
-    pub(crate) fn wait(&mut self, answer: Answer, status: Status, reply: Reply, permit: Permit) {
-        let key = (answer.to.clone(), answer.id.clone());
-        let covered = self.watching && answer.watch == self.watch;
+    pub(crate) fn wait(&mut self, response: Answer, status: Status, reply: Reply, permit: Permit) {
+        let key = (response.to.clone(), response.id.clone());
+        let covered = self.watching && response.watch == self.watch;
         let open = self.open.entry(key.clone()).or_insert_with(|| Open {
-            answer: answer.clone(),
+            answer: response.clone(),
             waiting: Vec::new(),
             covered: false,
         });
         open.covered |= covered;
         let covered = open.covered;
-        if answer.status as i32 > open.answer.status as i32 {
-            open.answer = answer;
+        if response.status as i32 > open.answer.status as i32 {
+            open.answer = response;
         }
         open.waiting.push((status, reply, permit));
         let status = marked(&self.marks, open);
@@ -202,9 +202,13 @@ impl Ticks {
         self.questions.is_asked(to, id)
     }
 
-    /// Returns the refusal, if the question must be asked again.
-    pub(crate) fn answer(&mut self, answer: v1::SendAnswer, now: Instant) -> Option<Refusal> {
-        let key = (answer.to.clone(), answer.id.clone());
+    /// Returns the rejection, if the question must be asked again.
+    pub(crate) fn answer(
+        &mut self,
+        response: v1::SendResponse,
+        now: Instant,
+    ) -> Option<ServerError> {
+        let key = (response.to.clone(), response.id.clone());
         let watch = self.questions.answered(&key.0, &key.1)?;
         let Some(open) = self.open.get_mut(&key) else {
             // A receipt has settled the message before.
@@ -212,19 +216,19 @@ impl Ticks {
             return None;
         };
         let current = watch == self.watch;
-        let status = answer.status();
-        match answer.error.map(Refusal::from) {
-            Some(refusal) if refusal.retryable => {
-                self.questions.again(&key.0, &key.1, &refusal, now);
-                return Some(refusal);
+        let status = response.status();
+        match response.error.map(ServerError::from) {
+            Some(rejection) if rejection.retryable => {
+                self.questions.again(&key.0, &key.1, &rejection, now);
+                return Some(rejection);
             }
-            Some(refusal) => {
+            Some(rejection) => {
                 for (_, reply, _) in open.waiting.drain(..) {
-                    let _ = reply.send(Err(Error::Refused(refusal.clone())));
+                    let _ = reply.send(Err(Error::Rejected(rejection.clone())));
                 }
             }
             None => {
-                open.answer.place = answer.place.map(Cursor::from).or(open.answer.place);
+                open.answer.place = response.message_ref.map(Cursor::from).or(open.answer.place);
                 advance(open, status);
                 open.covered = current;
                 advance(open, marked(&self.marks, open));

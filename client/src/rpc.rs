@@ -10,7 +10,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use crate::connection::root;
-use crate::error::{Error, Refusal, foreign};
+use crate::error::{Error, ServerError, foreign};
 use crate::servers::{Servers, Unusable};
 use crate::tls::{Trust, endpoint};
 
@@ -32,7 +32,7 @@ const DELAYS_MAX: Duration = Duration::from_secs(60);
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     #[error("{0}")]
-    Refused(Refusal),
+    Rejected(ServerError),
     /// A server's address or the trusted certificates cannot be used.
     #[error("{0}")]
     Invalid(String),
@@ -40,25 +40,27 @@ pub enum CallError {
 
 impl CallError {
     fn unavailable(message: impl Into<String>) -> Self {
-        Self::Refused(Refusal::of(Code::Unavailable, message))
+        Self::Rejected(ServerError::of(Code::Unavailable, message))
     }
 
     /// Returns the advised delay if a rate limit has rejected the call.
     fn rate_limit_delay(&self) -> Option<Duration> {
         match self {
-            Self::Refused(Refusal {
+            Self::Rejected(ServerError {
                 code: Code::TooManyRequests | Code::Overloaded,
                 retry_after,
                 ..
             }) => *retry_after,
-            Self::Refused(_) | Self::Invalid(_) => None,
+            Self::Rejected(_) | Self::Invalid(_) => None,
         }
     }
 
     /// Whether another server may carry out the call. TOO_MANY_REQUESTS is about the caller, so every server answers it.
     fn is_for_another_server(&self) -> bool {
         match self {
-            Self::Refused(refusal) => refusal.retryable && refusal.code != Code::TooManyRequests,
+            Self::Rejected(rejection) => {
+                rejection.retryable && rejection.code != Code::TooManyRequests
+            }
             Self::Invalid(_) => false,
         }
     }
@@ -67,10 +69,10 @@ impl CallError {
 impl From<CallError> for Error {
     fn from(error: CallError) -> Self {
         match error {
-            CallError::Refused(refusal) if refusal.code == Code::Unauthenticated => {
-                Self::Unauthenticated(refusal)
+            CallError::Rejected(rejection) if rejection.code == Code::Unauthenticated => {
+                Self::Unauthenticated(rejection)
             }
-            CallError::Refused(refusal) => Self::Refused(refusal),
+            CallError::Rejected(rejection) => Self::Rejected(rejection),
             CallError::Invalid(what) => Self::Invalid(what),
         }
     }
@@ -154,7 +156,7 @@ impl Calls {
         }
     }
 
-    /// Tries the servers in turn until one answers with success or a final refusal.
+    /// Tries the servers in turn until one answers with success or a final rejection.
     async fn try_servers<C, Q: Clone, A>(
         &self,
         client: &impl Fn(Channel) -> C,
@@ -188,7 +190,7 @@ impl Calls {
             };
             match call(client(channel), self.request(message.clone())).await {
                 Ok(response) => return Ok(response.into_inner()),
-                Err(status) => match CallError::Refused(refusal(&server, &status)) {
+                Err(status) => match CallError::Rejected(rejection(&server, &status)) {
                     error if error.is_for_another_server() => last = error,
                     error => return Err(error),
                 },
@@ -208,14 +210,14 @@ impl Calls {
 }
 
 /// Converts a gRPC status. A status without a Roost error is not from a Roost server, so another server may succeed.
-pub fn refusal(server: &str, status: &Status) -> Refusal {
+pub fn rejection(server: &str, status: &Status) -> ServerError {
     use tonic::Code as Grpc;
     match (error_in(status), status.code()) {
-        (Some(error), _) => Refusal::from(error),
+        (Some(error), _) => ServerError::from(error),
         (None, Grpc::Unauthenticated | Grpc::PermissionDenied) => {
-            Refusal::of(Code::Unauthenticated, status.message())
+            ServerError::of(Code::Unauthenticated, status.message())
         }
-        (None, _) => Refusal::of(Code::Unavailable, foreign(server, status)),
+        (None, _) => ServerError::of(Code::Unavailable, foreign(server, status)),
     }
 }
 
@@ -232,7 +234,7 @@ mod tests {
             Status::unimplemented(""),
             Status::internal("h2 protocol error"),
         ] {
-            let error = CallError::Refused(refusal("http://a:1", &status));
+            let error = CallError::Rejected(rejection("http://a:1", &status));
             assert!(error.is_for_another_server(), "{error:?}");
             assert!(error.to_string().contains("http://a:1"));
         }
@@ -242,7 +244,7 @@ mod tests {
     #[test]
     fn a_caller_with_too_many_requests_asks_no_other_server() {
         for (code, is_for_another) in [(Code::Overloaded, true), (Code::TooManyRequests, false)] {
-            let error = CallError::Refused(Refusal::of(code, ""));
+            let error = CallError::Rejected(ServerError::of(code, ""));
             assert_eq!(error.is_for_another_server(), is_for_another, "{code:?}");
         }
     }

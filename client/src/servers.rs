@@ -94,7 +94,7 @@ fn is_https(url: &str) -> bool {
     url.starts_with("https:")
 }
 
-/// The URL of `host:port`, `http://host:port` or `https://host:port`. Another scheme, a path or a user is refused,
+/// The URL of `host:port`, `http://host:port` or `https://host:port`. Another scheme, a path or a user is rejected,
 /// because the transport would ignore it.
 fn url(server: &str, default_scheme: &str) -> Result<String, Unusable> {
     let wrong = || Unusable::Address(server.to_owned());
@@ -169,8 +169,8 @@ mod tests {
             "http://user:secret@a:1",
             "a:1 b:2",
         ] {
-            let refused = Err(Unusable::Address(server.to_owned()));
-            assert_eq!(url(server, "http"), refused, "{server:?}");
+            let rejected = Err(Unusable::Address(server.to_owned()));
+            assert_eq!(url(server, "http"), rejected, "{server:?}");
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::backoff::Backoff;
 use crate::clock::{Moment, ServerClock};
 use crate::conversation::Taken;
 use crate::ephemeral::Signals;
-use crate::error::{Error, Refusal};
+use crate::error::{Error, ServerError};
 use crate::inbox::{Inbox, Rewind};
 use crate::message::{Cursor, Event, Receipt};
 use crate::options::Options;
@@ -23,8 +23,8 @@ use crate::window::Window;
 pub(crate) enum Effect {
     /// Nothing more.
     None,
-    /// The server refused a request that will be retried.
-    Refused(Refusal),
+    /// The server rejected a request that will be retried.
+    Rejected(ServerError),
     /// Something succeeded.
     Progress,
     /// Report this event to the caller.
@@ -37,7 +37,7 @@ pub(crate) enum Effect {
     /// Reconnect: this session cannot continue, for this reason.
     Reconnect(String),
     /// Report this signal to the caller.
-    Signal(v1::Signal),
+    Signal(v1::EphemeralEvent),
     /// The server ends the session.
     Goodbye(v1::Goodbye),
 }
@@ -170,7 +170,7 @@ impl State {
     pub(crate) fn take(&mut self, frame: server_frame::Frame, now: Instant) -> Effect {
         self.heard_at = now;
         match frame {
-            server_frame::Frame::Answer(answer) => self.answer(answer, now),
+            server_frame::Frame::Send(response) => self.answer(response, now),
             server_frame::Frame::Entries(entries) => {
                 if let Some(last) = last_of(&entries) {
                     self.acks.handed(last);
@@ -195,12 +195,12 @@ impl State {
                     receipts,
                 }
             }
-            server_frame::Frame::Ack(answer) => match self.acks.answer(answer, now) {
-                Some(refusal) => Effect::Tell(Event::AckRefused(refusal)),
+            server_frame::Frame::Ack(response) => match self.acks.answer(response, now) {
+                Some(rejection) => Effect::Tell(Event::AckRejected(rejection)),
                 None => Effect::None,
             },
-            server_frame::Frame::Read(answer) => {
-                self.reads.answer(answer, now);
+            server_frame::Frame::Read(response) => {
+                self.reads.answer(response, now);
                 Effect::None
             }
             server_frame::Frame::Watching(v1::Watching {}) => {
@@ -208,7 +208,7 @@ impl State {
                 Effect::Tell(Event::Watching)
             }
             server_frame::Frame::Goodbye(goodbye) => Effect::Goodbye(goodbye),
-            server_frame::Frame::Signal(signal) => Effect::Signal(signal),
+            server_frame::Frame::Ephemeral(signal) => Effect::Signal(signal),
             server_frame::Frame::Pong(_) => Effect::None,
             server_frame::Frame::Welcome(_) => {
                 Effect::Reconnect("the server sent a second welcome".to_owned())
@@ -216,20 +216,20 @@ impl State {
         }
     }
 
-    fn answer(&mut self, answer: v1::SendAnswer, now: Instant) -> Effect {
+    fn answer(&mut self, response: v1::SendResponse, now: Instant) -> Effect {
         self.answered_at = now;
-        let to = answer.to.clone();
-        let effect = if self.ticks.is_asking(&to, &answer.id) {
-            match self.ticks.answer(answer, now) {
-                Some(refusal) => Effect::Refused(refusal),
+        let to = response.to.clone();
+        let effect = if self.ticks.is_asking(&to, &response.id) {
+            match self.ticks.answer(response, now) {
+                Some(rejection) => Effect::Rejected(rejection),
                 None => Effect::Progress,
             }
         } else {
-            match self.pipeline.answer(answer, now) {
+            match self.pipeline.answer(response, now) {
                 Taken::Stray => return Effect::None,
                 Taken::Settled => Effect::Progress,
-                Taken::Retry(refusal) => Effect::Refused(refusal),
-                Taken::Remeasure(refusal) => Effect::Reconnect(refusal.to_string()),
+                Taken::Retry(rejection) => Effect::Rejected(rejection),
+                Taken::Remeasure(rejection) => Effect::Reconnect(rejection.to_string()),
             }
         };
         self.window.answered(&to);
@@ -270,7 +270,7 @@ impl State {
             return Some(client_frame::Frame::Read(mark));
         }
         if let Some(signal) = self.signals.next() {
-            return Some(client_frame::Frame::Signal(signal));
+            return Some(client_frame::Frame::Ephemeral(signal));
         }
         if let Some(send) = self.next_send(now, clock) {
             return Some(client_frame::Frame::Send(send));

@@ -1,5 +1,5 @@
 //! Questions for the status of open messages, waiting or in flight. Conversations take turns, and each pauses alone
-//! after a retryable refusal.
+//! after a retryable rejection.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use crate::backoff::Backoff;
-use crate::error::Refusal;
+use crate::error::ServerError;
 use crate::round_robin::Turns;
 use crate::window::Window;
 
@@ -124,10 +124,10 @@ impl Questions {
     }
 
     /// Asks again after a pause of the whole conversation.
-    pub(crate) fn again(&mut self, to: &str, id: &str, refusal: &Refusal, now: Instant) {
+    pub(crate) fn again(&mut self, to: &str, id: &str, rejection: &ServerError, now: Instant) {
         self.push(to, id);
         if let Some(to) = self.name(to) {
-            self.pause(&to, now, Some(refusal));
+            self.pause(&to, now, Some(rejection));
         }
     }
 
@@ -163,16 +163,16 @@ impl Questions {
         }
     }
 
-    fn pause(&mut self, to: &Arc<str>, now: Instant, refusal: Option<&Refusal>) {
+    fn pause(&mut self, to: &Arc<str>, now: Instant, rejection: Option<&ServerError>) {
         let Some(conversation) = self.conversations.get_mut(to) else {
             return;
         };
-        // One pause for a burst of refusals.
+        // One pause for a burst of rejections.
         if conversation.paused {
             return;
         }
         conversation.paused = true;
-        let hint = refusal.and_then(|refusal| refusal.retry_after);
+        let hint = rejection.and_then(|rejection| rejection.retry_after);
         let pause = conversation.backoff.pause().max(hint.unwrap_or_default());
         self.turns.pause(to, now + pause);
     }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 
 use futures::Stream;
-use roost_api::v1::Signal;
+use roost_api::v1::EphemeralEvent;
 use tokio::sync::{broadcast, mpsc};
 use tokio_stream::wrappers::BroadcastStream;
 use tokio_stream::wrappers::errors::BroadcastStreamRecvError;
@@ -30,12 +30,12 @@ impl Stream for Entries {
 /// Signals of other people, as far as the caller reads them in time. The stream ends with the client. If a client has several of
 /// these streams, each signal goes to only one of them.
 #[derive(Clone, Debug)]
-pub struct Signals(pub(crate) Arc<Mutex<mpsc::Receiver<Box<Signal>>>>);
+pub struct Signals(pub(crate) Arc<Mutex<mpsc::Receiver<Box<EphemeralEvent>>>>);
 
 impl Stream for Signals {
-    type Item = Signal;
+    type Item = EphemeralEvent;
 
-    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Signal>> {
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<EphemeralEvent>> {
         let mut signals = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let signal = signals.poll_recv(context);
         signal.map(|signal| signal.map(|signal| *signal))

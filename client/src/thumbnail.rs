@@ -127,7 +127,7 @@ mod tests {
 
     /// Goal: a small file cannot take all memory. Method: a PNG of 57 bytes that announces 30,000 times 30,000 pixels, 7.2 GB.
     #[test]
-    fn a_huge_picture_is_refused_before_it_is_decoded() {
+    fn a_huge_picture_is_rejected_before_it_is_decoded() {
         let bomb =
             b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR\0\0\x75\x30\0\0\x75\x30\x10\x06\0\0\0\x36\xb7\x24\xf9\
             \0\0\0\x0cIDAT\x78\x9c\x63\x60\xa0\x3d\0\0\0\x64\0\x01\x86\x64\x3c\x35";

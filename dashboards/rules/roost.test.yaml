@@ -69,11 +69,11 @@ tests:
 # The leader of shard 3 is node 0 until 1 min, and node 1 from 4 min on.
 - interval: 15s
   input_series:
-  - series: 'roost_raft_role_code{job="roost",instance="roost-0:7600",shard="3"}'
+  - series: 'roost_raft_role{job="roost",instance="roost-0:7600",shard="3"}'
     values: '4x4 stale'
-  - series: 'roost_raft_role_code{job="roost",instance="roost-1:7600",shard="3"}'
+  - series: 'roost_raft_role{job="roost",instance="roost-1:7600",shard="3"}'
     values: '2x16 4x40'
-  - series: 'roost_raft_role_code{job="roost",instance="roost-1:7600",shard="4"}'
+  - series: 'roost_raft_role{job="roost",instance="roost-1:7600",shard="4"}'
     values: '4x60'
   alert_rule_test:
   - eval_time: 1m
@@ -155,9 +155,9 @@ tests:
 # Node 0 is not ready from 2 min to 12 min, node 1 for 4 min.
 - interval: 1m
   input_series:
-  - series: 'roost_node_ready_flag{job="roost",instance="roost-0:7600"}'
+  - series: 'roost_node_ready{job="roost",instance="roost-0:7600"}'
     values: '1x2 0x9 1x20'
-  - series: 'roost_node_ready_flag{job="roost",instance="roost-1:7600"}'
+  - series: 'roost_node_ready{job="roost",instance="roost-1:7600"}'
     values: '1x2 0x3 1x20'
   alert_rule_test:
   - eval_time: 5m
@@ -247,19 +247,19 @@ tests:
 # Node 1, which has a replica of shard 3, is away from 5 min to 30 min. Shard 4 had a fourth replica for a while, as it moved.
 - interval: 1m
   input_series:
-  - series: 'roost_raft_role_code{job="roost",instance="roost-0:7600",shard="3"}'
+  - series: 'roost_raft_role{job="roost",instance="roost-0:7600",shard="3"}'
     values: '4x100'
-  - series: 'roost_raft_role_code{job="roost",instance="roost-1:7600",shard="3"}'
+  - series: 'roost_raft_role{job="roost",instance="roost-1:7600",shard="3"}'
     values: '2x4 stale _x24 2x60'
-  - series: 'roost_raft_role_code{job="roost",instance="roost-2:7600",shard="3"}'
+  - series: 'roost_raft_role{job="roost",instance="roost-2:7600",shard="3"}'
     values: '2x100'
-  - series: 'roost_raft_role_code{job="roost",instance="roost-0:7600",shard="4"}'
+  - series: 'roost_raft_role{job="roost",instance="roost-0:7600",shard="4"}'
     values: '4x100'
-  - series: 'roost_raft_role_code{job="roost",instance="roost-2:7600",shard="4"}'
+  - series: 'roost_raft_role{job="roost",instance="roost-2:7600",shard="4"}'
     values: '2x100'
-  - series: 'roost_raft_role_code{job="roost",instance="roost-3:7600",shard="4"}'
+  - series: 'roost_raft_role{job="roost",instance="roost-3:7600",shard="4"}'
     values: '2x100'
-  - series: 'roost_raft_role_code{job="roost",instance="roost-4:7600",shard="4"}'
+  - series: 'roost_raft_role{job="roost",instance="roost-4:7600",shard="4"}'
     values: '2x3 0x10 stale'
   - series: 'roost_replica_placed_replicas{job="roost",instance="roost-0:7600",shard="3"}'
     values: '3x100'
@@ -378,7 +378,7 @@ tests:
     - exp_labels: {job: roost, instance: roost-0:7600, severity: warning}
       exp_annotations:
         summary: "The disk of node roost-0:7600 has hung."
-        description: "A sync took longer than three times raft.election_ms. Other nodes have taken the leaderships over."
+        description: "A sync took longer than three times raft.election_timeout_ms. Other nodes have taken the leaderships over."
         runbook: "docs/RUNBOOK.md#roostdiskhangs"
   - eval_time: 20m
     alertname: RoostDiskHangs
@@ -387,7 +387,7 @@ tests:
   input_series:
   - series: 'roost_storage_disk_free_ratio{job="roost",instance="roost-0:7600"}'
     values: '0.3x2 0.05x8 0.3x20'
-  - series: 'roost_config_bound_limit{job="roost",instance="roost-0:7600",bound="storage.disk_reserve_percent"}'
+  - series: 'roost_config_limit{job="roost",instance="roost-0:7600",setting="storage.disk_reserve_percent"}'
     values: '10x60'
   alert_rule_test:
   - eval_time: 2m
@@ -398,7 +398,7 @@ tests:
     - exp_labels: {job: roost, instance: roost-0:7600, severity: critical}
       exp_annotations:
         summary: "The disk of node roost-0:7600 is full up to its reserve."
-        description: "Only 5% are free. The node refuses new messages with DISK_LOW."
+        description: "Only 5% are free. The node rejects new messages with DISK_LOW."
         runbook: "docs/RUNBOOK.md#roostdiskfull"
   - eval_time: 15m
     alertname: RoostDiskFull
@@ -425,7 +425,7 @@ tests:
 # A comparison finds a difference at 10 min.
 - interval: 1m
   input_series:
-  - series: 'roost_replica_different_states_total{job="roost",instance="roost-0:7600"}'
+  - series: 'roost_replica_consistency_checks_total{result="mismatch",job="roost",instance="roost-0:7600"}'
     values: '0x9 1x200'
   alert_rule_test:
   - eval_time: 5m
@@ -463,7 +463,7 @@ tests:
 # The bucket drops one request at 5 min, and is gone from 30 min to 60 min.
 - interval: 1m
   input_series:
-  - series: 'roost_media_failed_moves_total{job="roost",instance="roost-0:7600"}'
+  - series: 'roost_media_tiering_failures_total{job="roost",instance="roost-0:7600"}'
     values: '0x4 1x24 2+1x29 31x120'
   alert_rule_test:
   - eval_time: 20m
@@ -503,11 +503,11 @@ tests:
 # Apps are removed from phones all the time. A push service is dead from 30 min to 60 min.
 - interval: 1m
   input_series:
-  - series: 'roost_push_wakes_total{job="roost",instance="roost-0:7600",result="sent"}'
+  - series: 'roost_push_notifications_total{job="roost",instance="roost-0:7600",result="sent"}'
     values: '0+6x29 174x30 174+6x60'
-  - series: 'roost_push_wakes_total{job="roost",instance="roost-0:7600",result="retried"}'
+  - series: 'roost_push_notifications_total{job="roost",instance="roost-0:7600",result="retried"}'
     values: '0x29 0+3x30 90x60'
-  - series: 'roost_push_wakes_total{job="roost",instance="roost-0:7600",result="invalid_token"}'
+  - series: 'roost_push_notifications_total{job="roost",instance="roost-0:7600",result="invalid_token"}'
     values: '0+9x120'
   alert_rule_test:
   - eval_time: 20m

@@ -13,7 +13,7 @@ groups:
     expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(roost_storage_sync_latency_seconds_bucket[5m])))
   # Replicas of each shard on nodes that answer.
   - record: shard:roost_live_replicas:count
-    expr: count by (job, shard) (roost_raft_role_code > 0)
+    expr: count by (job, shard) (roost_raft_role > 0)
 
 - name: roost-promises
   rules:
@@ -46,7 +46,7 @@ groups:
       description: A message of the canary has waited for {{ $value | humanizeDuration }}.
       runbook: docs/RUNBOOK.md#roostmessageslate
   - alert: RoostShardWithoutLeader
-    expr: max by (job, shard) (roost_raft_role_code) < 4
+    expr: max by (job, shard) (roost_raft_role) < 4
     for: 30s
     labels: {severity: critical}
     annotations:
@@ -83,7 +83,7 @@ groups:
       description: Each shard with a replica there has one copy less. Another failure may stop some shards.
       runbook: docs/RUNBOOK.md#roostnodedown
   - alert: RoostNodeNotReady
-    expr: roost_node_ready_flag == 0
+    expr: roost_node_ready == 0
     for: 5m
     labels: {severity: warning}
     annotations:
@@ -160,8 +160,8 @@ groups:
       description: The other nodes still serve. The replicas are renewed from them. Do not stop another node now.
       runbook: docs/RUNBOOK.md#roostdamagefound
   - alert: RoostReplicasDiffer
-    # Longer than raft.compare_ms, so that a difference which stays keeps the alert.
-    expr: increase(roost_replica_different_states_total[2h]) > 0
+    # Longer than raft.consistency_check_interval_ms, so that a difference which stays keeps the alert.
+    expr: increase(roost_replica_consistency_checks_total{result="mismatch"}[2h]) > 0
     labels: {severity: critical}
     annotations:
       summary: A replica on node {{ $labels.instance }} has another state than a replica of the same shard.
@@ -191,17 +191,17 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: The disk of node {{ $labels.instance }} has hung.
-      description: A sync took longer than three times raft.election_ms. Other nodes have taken the leaderships over.
+      description: A sync took longer than three times raft.election_timeout_ms. Other nodes have taken the leaderships over.
       runbook: docs/RUNBOOK.md#roostdiskhangs
   - alert: RoostDiskFull
     expr: >-
       100 * roost_storage_disk_free_ratio
-      < on (job, instance) group_left () roost_config_bound_limit{bound="storage.disk_reserve_percent"}
+      < on (job, instance) group_left () roost_config_limit{setting="storage.disk_reserve_percent"}
     for: 1m
     labels: {severity: critical}
     annotations:
       summary: The disk of node {{ $labels.instance }} is full up to its reserve.
-      description: Only {{ $value | humanize }}% are free. The node refuses new messages with DISK_LOW.
+      description: Only {{ $value | humanize }}% are free. The node rejects new messages with DISK_LOW.
       runbook: docs/RUNBOOK.md#roostdiskfull
   - alert: RoostDiskFilling
     # A shorter past says little: one installation on a new host looks like a trend.
@@ -219,7 +219,7 @@ groups:
   rules:
   - alert: RoostBucketFails
     # A leader tries again a minute after a failure. If the bucket hangs, a failure takes about 3 minutes.
-    expr: increase(roost_media_failed_moves_total[30m]) > 5
+    expr: increase(roost_media_tiering_failures_total[30m]) > 5
     labels: {severity: warning}
     annotations:
       summary: Node {{ $labels.instance }} cannot move files of users to the S3 bucket.
@@ -238,8 +238,8 @@ groups:
       runbook: docs/RUNBOOK.md#roostsmsfail
   - alert: RoostPushFail
     expr: >-
-      sum by (job) (rate(roost_push_wakes_total{result="retried"}[5m]))
-      > sum by (job) (rate(roost_push_wakes_total{result="sent"}[5m]))
+      sum by (job) (rate(roost_push_notifications_total{result="retried"}[5m]))
+      > sum by (job) (rate(roost_push_notifications_total{result="sent"}[5m]))
     for: 10m
     labels: {severity: warning}
     annotations:

@@ -10,9 +10,9 @@
 // server `https://HOST:PORT` is encrypted; `--ca FILE` names the certificates to trust, for example `--ca .roost/tls.crt` for
 // `roost dev --tls`.
 //
-// It prints one JSON object per line: {"accepted": ID, "seq": N}, {"refused": ID, "code": CODE}, {"tick": STATUS, "seq": N},
+// It prints one JSON object per line: {"accepted": ID, "seq": N}, {"rejected": ID, "code": CODE}, {"tick": STATUS, "seq": N},
 // {"seq": N, "id": ID, "from": USER, "body": TEXT}. A message that another device of the user has sent has "to" instead of
-// "from", and does not count. With a message it ends after the tick "delivered". Exit codes: 0 done, 1 refused or disconnected,
+// "from", and does not count. With a message it ends after the tick "delivered". Exit codes: 0 done, 1 rejected or disconnected,
 // 4 time ran out, 64 usage.
 //
 // It has one session and does not reconnect. send_and_listen.py does, and docs/PROTOCOL.md has all rules.
@@ -95,13 +95,13 @@ function send() {
   }
   // Each run has a chain of its own, whose positions begin with 1.
   const chain = (randomBytes(8).readBigUInt64BE() >> 1n) + 1n;
-  const place = { chain: chain.toString(), position: "1", sent_at_ms: serverTime };
+  const place = { producer_id: chain.toString(), position: "1", sent_at_ms: serverTime };
   session.write({ send: { id: randomUUID(), to: options.to, kind: "KIND_TEXT", body: Buffer.from(text), ...place } });
 }
 
-function answer({ id, place: accepted, error }) {
+function answer({ id, message_ref: accepted, error }) {
   if (error) {
-    show({ refused: id, code: error.code });
+    show({ rejected: id, code: error.code });
     session.end();
     return;
   }
@@ -160,7 +160,7 @@ session.on("data", (frame) => {
   }
   switch (frame.frame) {
     case "welcome": return welcome(frame.welcome);
-    case "answer": return answer(frame.answer);
+    case "send": return answer(frame.send);
     case "entries": return entries(frame.entries);
     case "receipts": return receipts(frame.receipts);
     case "watching": return send();

@@ -16,9 +16,9 @@ An account and a device come from `roost register`, which writes the credentials
 A server `https://HOST:PORT` is encrypted. Its certificate must come from an authority that gRPC knows, or from `--ca FILE`;
 for `roost dev --tls` that is `--ca .roost/tls.crt`.
 
-It prints one JSON object per line: {"accepted": ID, "seq": N}, {"refused": ID, "code": CODE}, {"seq": N, "id": ID,
+It prints one JSON object per line: {"accepted": ID, "seq": N}, {"rejected": ID, "code": CODE}, {"seq": N, "id": ID,
 "from": USER, "body": TEXT}, {"skipped": [FIRST, LAST]}. A message that another device of the user has sent has "to"
-instead of "from", and does not count. Exit codes: 0 done, 1 refused for good, 4 time ran out.
+instead of "from", and does not count. Exit codes: 0 done, 1 rejected for good, 4 time ran out.
 
 It leaves out two things. It sends a message only when the one before is answered; docs/PROTOCOL.md says how to send
 many at once. And it keeps unanswered messages and the cursor in memory: a program that must lose nothing when it dies
@@ -56,7 +56,7 @@ class Client:
         self.credentials = credentials
         self.tls = tls  # None: without encryption
         self.unanswered = deque(messages)
-        self.any_refused = False
+        self.any_rejected = False
         self.count = count
         self.received = 0
         self.cursor = None  # everything up to here has been printed
@@ -79,17 +79,17 @@ class Client:
                         self.welcome(frame.welcome)
                         # The server hands out the queue once it has heard that the client is still there.
                         frames.put(v1.ClientFrame(ping=v1.Ping()))
-                    elif kind == "answer":
-                        if frame.answer.error.retryable:
-                            return self.retry(frame.answer.error)
-                        self.answer(frame.answer)
+                    elif kind == "send":
+                        if frame.send.error.retryable:
+                            return self.retry(frame.send.error)
+                        self.answer(frame.send)
                     elif kind == "entries":
                         self.entries(frame.entries)
                         # Only now: what is acknowledged is deleted.
                         frames.put(v1.ClientFrame(ack=v1.Ack(cursor=self.cursor)))
                     elif kind == "goodbye":
                         return frame.goodbye
-                    if kind in ("welcome", "answer") and self.unanswered:
+                    if kind in ("welcome", "send") and self.unanswered:
                         frames.put(v1.ClientFrame(send=self.next_send()))
                     if self.is_done():
                         # Ends this side of the stream. The server answers what it was sent, and then ends its side.
@@ -120,24 +120,24 @@ class Client:
     def next_send(self):
         """The first unanswered message. Its id never changes, and its time never rises, however often it is sent."""
         send = self.unanswered[0]
-        send.chain, send.position = self.chain, self.position
+        send.producer_id, send.position = self.chain, self.position
         server_ms = now_ms() + self.server_ahead_ms
         send.sent_at_ms = min(send.sent_at_ms or server_ms, server_ms)
         return send
 
     def answer(self, answer):
-        """The answer is final, also when it is a refusal."""
+        """The answer is final, also when it is a rejection."""
         self.unanswered.popleft()
         self.position += 1
         if answer.HasField("error"):
-            self.any_refused = True
-            show(refused=answer.id, code=v1.Code.Name(answer.error.code))
+            self.any_rejected = True
+            show(rejected=answer.id, code=v1.Code.Name(answer.error.code))
         else:
-            show(accepted=answer.id, seq=answer.place.seq)
+            show(accepted=answer.id, seq=answer.message_ref.seq)
 
     def retry(self, error):
         """The message is sent again in the next session, whose greeting also tells the right time."""
-        if error.code in (v1.UNKNOWN_CHAIN, v1.POSITION_GAP):
+        if error.code in (v1.UNKNOWN_PRODUCER, v1.POSITION_GAP):
             self.new_chain()
         return v1.Goodbye(error=error)
 
@@ -193,7 +193,7 @@ def run(client, servers, timeout):
             pause_ms = max(pause_ms, goodbye.after_ms, error.retry_after_ms)
         if not client.is_done():
             time.sleep(pause_ms / 1000)
-    return 1 if client.any_refused else 0
+    return 1 if client.any_rejected else 0
 
 
 def now_ms():

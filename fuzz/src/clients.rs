@@ -61,21 +61,21 @@ pub(crate) fn frames_seeds() -> Vec<Vec<u8>> {
     let send = Send {
         id: "m-1".to_owned(),
         to: "bob".to_owned(),
-        chain: 7,
+        producer_id: 7,
         position: 1,
         kind: Kind::Text.into(),
         body: Bytes::from_static(b"hello"),
         sent_at_ms: 1_700_000_000_000,
         ttl_ms: 1000,
         urgent: false,
-        about: None,
+        relates_to: None,
         status_of: None,
         last_removal: None,
     };
     let read = ReadMark {
         from: "bob".to_owned(),
         up_to: cursor,
-        place: cursor,
+        message_ref: cursor,
     };
     let frames = [
         Frame::Hello(hello),

@@ -13,13 +13,13 @@ use roost_proto::peer::{
     AttachRequest, Call, Detach, Frame, Grant, Introduction, Message, Push, RaftRequest, Reply,
     Request, Response, push, raft_request, request,
 };
-use roost_proto::storage::StoreAge;
+use roost_proto::storage::SyncCount;
 
 use crate::{block_on, returns};
 
 pub(crate) fn frames(input: &[u8]) {
     returns::<Introduction>(input);
-    returns::<StoreAge>(input);
+    returns::<SyncCount>(input);
     returns::<Frame>(input);
     if let Ok(frame) = Frame::decode(input) {
         block_on(roost_cluster::peer::fuzzing::peer_frame(

@@ -73,8 +73,8 @@ pub(crate) fn values(input: &[u8]) {
     let mut damaged = sealed.to_vec();
     let bit = input.len() * 5 % (damaged.len() * 8);
     damaged[bit / 8] ^= 1 << (bit % 8);
-    let refused = value::open("value", key, damaged.into());
-    assert!(refused.is_err(), "a damaged value is accepted");
+    let rejected = value::open("value", key, damaged.into());
+    assert!(rejected.is_err(), "a damaged value is accepted");
 
     returns::<Applied>(payload);
     returns::<ClusterState>(payload);

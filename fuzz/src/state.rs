@@ -74,7 +74,7 @@ fn digest(store: &MemoryStore) -> u128 {
 }
 
 /// Applies a command. Returns true if another command of this kind would continue its work: then a second time is no retry. A message
-/// with a retryable refusal may be accepted the second time, and a question to see when somebody is online is asked again.
+/// with a retryable rejection may be accepted the second time, and a question to see when somebody is online is asked again.
 fn apply_one(
     machine: &impl Machine,
     store: &MemoryStore,
@@ -94,18 +94,18 @@ fn apply_one(
         Some(outcome::Outcome::Done(done)) => {
             let is_no_retry = match &command.command {
                 Some(Kind::SweepIds(_)) => true,
-                Some(Kind::Subscribe(said)) => said.step() == Subscription::Subscribe,
+                Some(Kind::Subscribe(said)) => said.action() == Subscription::Subscribe,
                 _ => false,
             };
             done.more || is_no_retry
         }
         Some(outcome::Outcome::Ack(ack)) => ack.more,
         Some(outcome::Outcome::Send(sent)) => {
-            let mut refused = sent
-                .answers
+            let mut rejected = sent
+                .responses
                 .iter()
-                .filter_map(|answer| answer.error.as_ref());
-            refused.any(|error| error.retryable)
+                .filter_map(|response| response.error.as_ref());
+            rejected.any(|error| error.retryable)
         }
         _ => false,
     }

@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn impossible_clusters_are_refused() {
+    fn impossible_clusters_are_rejected() {
         let config = || Config::new("roost", "/data");
         assert!(config().nodes(0).checked().is_err());
         assert!(config().nodes(51).checked().is_err());

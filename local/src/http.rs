@@ -43,12 +43,12 @@ async fn exchange(address: SocketAddr, path: &str) -> io::Result<Answer> {
     let mut stream = TcpStream::connect(address).await?;
     let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     stream
         .take(ANSWER_BYTES_MAX)
-        .read_to_end(&mut answer)
+        .read_to_end(&mut response)
         .await?;
-    parse(&String::from_utf8_lossy(&answer)).ok_or_else(|| {
+    parse(&String::from_utf8_lossy(&response)).ok_or_else(|| {
         io::Error::new(
             io::ErrorKind::InvalidData,
             format!("{address} does not speak HTTP"),
@@ -56,8 +56,8 @@ async fn exchange(address: SocketAddr, path: &str) -> io::Result<Answer> {
     })
 }
 
-fn parse(answer: &str) -> Option<Answer> {
-    let (head, body) = answer.split_once("\r\n\r\n")?;
+fn parse(response: &str) -> Option<Answer> {
+    let (head, body) = response.split_once("\r\n\r\n")?;
     let mut status_line = head.lines().next()?.split(' ');
     let version = status_line.next()?;
     let status = status_line.next()?.parse().ok()?;
@@ -73,10 +73,10 @@ mod tests {
 
     #[test]
     fn an_answer_is_taken_apart() {
-        let answer =
+        let response =
             parse("HTTP/1.1 503 Service Unavailable\r\ncontent-length: 9\r\n\r\nno leader");
         assert_eq!(
-            answer,
+            response,
             Some(Answer {
                 status: 503,
                 body: "no leader".into()
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_that_are_not_http_are_refused() {
+    fn answers_that_are_not_http_are_rejected() {
         assert_eq!(parse(""), None);
         assert_eq!(parse("HTTP/1.1 200 OK\r\n"), None);
         assert_eq!(parse("SSH-2.0-OpenSSH_9.2\r\n\r\n"), None);

@@ -283,8 +283,8 @@ impl Node {
     ///
     /// When the node does not answer within a few seconds, for example because it is paused or dead.
     pub async fn get(&self, path: &str) -> Result<Answer, Error> {
-        let answer = http::get(self.addresses.http, path, ANSWER_TIMEOUT).await;
-        answer.map_err(|source| self.process_error("ask", source))
+        let response = http::get(self.addresses.http, path, ANSWER_TIMEOUT).await;
+        response.map_err(|source| self.process_error("ask", source))
     }
 
     /// Sends SIGKILL, and waits until the process is gone.

@@ -91,13 +91,13 @@ impl Addresses {
 /// is repeated after a while: a listener that was just closed here stays open in a child process that another thread is
 /// starting, until that child calls exec.
 fn in_use(address: SocketAddr) -> bool {
-    let refused = || {
+    let rejected = || {
         let listener = TcpListener::bind(address);
         listener.is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
     };
-    refused() && {
+    rejected() && {
         std::thread::sleep(ASK_AGAIN);
-        refused()
+        rejected()
     }
 }
 

@@ -76,7 +76,7 @@ pub struct Texts {
     secret_file: PathBuf,
     received: mpsc::Receiver<Text>,
     woken: mpsc::Receiver<Wake>,
-    refusals: Arc<Mutex<Refusals>>,
+    rejections: Arc<Mutex<Rejections>>,
     _server: JoinSet<()>,
 }
 
@@ -95,10 +95,10 @@ impl Texts {
         let url = format!("http://{}/", listener.local_addr().map_err(failed)?);
         let (sender, received) = mpsc::channel(WAITING_MAX);
         let (waker, woken) = mpsc::channel(WAITING_MAX);
-        let refusals = Arc::default();
+        let rejections = Arc::default();
         let desk = Desk {
             key: hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()),
-            refusals: Arc::clone(&refusals),
+            rejections: Arc::clone(&rejections),
             sender,
             waker,
         };
@@ -109,7 +109,7 @@ impl Texts {
             secret_file,
             received,
             woken,
-            refusals,
+            rejections,
             _server: server,
         })
     }
@@ -146,24 +146,24 @@ impl Texts {
     }
 
     /// Answers the next call that has no other answer yet with this HTTP status, instead of receiving it.
-    pub fn refuse_next(&self, status: u16) {
-        lock(&self.refusals).next.push_back(status);
+    pub fn reject_next(&self, status: u16) {
+        lock(&self.rejections).next.push_back(status);
     }
 
     /// From now on every call gets this HTTP status, until `None` is given.
-    pub fn refuse_all(&self, status: Option<u16>) {
-        lock(&self.refusals).all = status;
+    pub fn reject_all(&self, status: Option<u16>) {
+        lock(&self.rejections).all = status;
     }
 
-    /// How many calls were refused so far.
-    pub fn refused(&self) -> usize {
-        lock(&self.refusals).count
+    /// How many calls were rejected so far.
+    pub fn rejected(&self) -> usize {
+        lock(&self.rejections).count
     }
 }
 
 /// HTTP statuses for calls that are not received.
 #[derive(Debug, Default)]
-struct Refusals {
+struct Rejections {
     next: VecDeque<u16>,
     all: Option<u16>,
     count: usize,
@@ -172,7 +172,7 @@ struct Refusals {
 /// What each connection needs.
 struct Desk {
     key: hmac::Key,
-    refusals: Arc<Mutex<Refusals>>,
+    rejections: Arc<Mutex<Rejections>>,
     sender: mpsc::Sender<Text>,
     waker: mpsc::Sender<Wake>,
 }
@@ -187,12 +187,12 @@ impl Desk {
         if text.is_none() && wake.is_none() {
             return 400;
         }
-        let mut refusals = lock(&self.refusals);
-        if let Some(status) = refusals.next.pop_front().or(refusals.all) {
-            refusals.count += 1;
+        let mut rejections = lock(&self.rejections);
+        if let Some(status) = rejections.next.pop_front().or(rejections.all) {
+            rejections.count += 1;
             return status;
         }
-        drop(refusals);
+        drop(rejections);
         let is_taken = text.is_none_or(|text| self.sender.try_send(text).is_ok())
             && wake.is_none_or(|wake| self.waker.try_send(wake).is_ok());
         if is_taken { 200 } else { 503 }
@@ -236,8 +236,8 @@ async fn answer(stream: TcpStream, desk: &Desk) -> io::Result<()> {
     let mut stream = BufReader::new(stream);
     let request = read(&mut stream).await?;
     let status = desk.take(&request);
-    let answer = format!("HTTP/1.1 {status} -\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
-    stream.write_all(answer.as_bytes()).await?;
+    let response = format!("HTTP/1.1 {status} -\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
+    stream.write_all(response.as_bytes()).await?;
     stream.shutdown().await
 }
 
@@ -312,7 +312,7 @@ mod tests {
 
     /// Sends this body with a signature for another one.
     #[tokio::test]
-    async fn a_wrong_signature_is_refused() -> Result<(), Box<dyn std::error::Error>> {
+    async fn a_wrong_signature_is_rejected() -> Result<(), Box<dyn std::error::Error>> {
         let directory = tempfile::tempdir()?;
         let texts = Texts::start(directory.path()).await?;
         let secret = std::fs::read_to_string(texts.secret_file())?;
@@ -330,11 +330,11 @@ mod tests {
                 body.len()
             );
             stream.write_all(request.as_bytes()).await?;
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer).await?;
+            let mut response = String::new();
+            stream.read_to_string(&mut response).await?;
             assert!(
-                answer.starts_with(&format!("HTTP/1.1 {status} ")),
-                "{answer}"
+                response.starts_with(&format!("HTTP/1.1 {status} ")),
+                "{response}"
             );
         }
         Ok(())

@@ -161,8 +161,8 @@ async fn a_paused_node_is_silent_until_it_goes_on() -> TestResult {
     let pid = node.pid().ok_or("it runs")?;
     // On a busy machine, the signal takes effect only after a moment.
     assert!(becomes(pid, |pid| state(pid) == Some('T')).await);
-    let answer = timeout(Duration::from_millis(300), node.get("/readyz")).await;
-    assert!(answer.is_err(), "{answer:?}");
+    let response = timeout(Duration::from_millis(300), node.get("/readyz")).await;
+    assert!(response.is_err(), "{response:?}");
     node.resume()?;
     assert_eq!(node.get("/readyz").await?.status, 200);
     Ok(())

@@ -1,4 +1,4 @@
-//! Refuses to link a RocksDB library that was compiled for a different version than the lockfile's.
+//! Rejects to link a RocksDB library that was compiled for a different version than the lockfile's.
 
 use std::path::PathBuf;
 

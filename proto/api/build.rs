@@ -6,8 +6,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         tonic_prost_build::configure()
             .bytes(".")
             // Most messages have none of these.
-            .boxed(".roost.v1.Send.about")
-            .boxed(".roost.v1.Envelope.about")
+            .boxed(".roost.v1.Send.relates_to")
+            .boxed(".roost.v1.Envelope.relates_to")
             .boxed(".roost.v1.Send.last_removal")
     };
     let compile = |file| protox::compile([file], ["."]);

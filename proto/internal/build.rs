@@ -37,10 +37,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .extern_path(".roost.accounts.v1", "::roost_api::accounts")
         // Large and rare. Otherwise every message between nodes would have their size.
         .boxed(".roost.peer.v1.ShardResponse.response.cluster")
-        .boxed(".roost.peer.v1.ShardRequest.request.signal")
-        .boxed(".roost.peer.v1.Push.push.signal")
+        .boxed(".roost.peer.v1.ShardRequest.request.ephemeral")
+        .boxed(".roost.peer.v1.Push.push.ephemeral")
         // Most messages have none.
-        .boxed(".roost.storage.v1.SendItem.about")
+        .boxed(".roost.storage.v1.SendItem.relates_to")
         .boxed(".roost.storage.v1.SendItem.last_removal")
         // Only services have one.
         .boxed(".roost.storage.v1.User.webhook")

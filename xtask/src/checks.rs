@@ -30,12 +30,11 @@ const SIMULATION: &str = "simulation::";
 const TEETH: &str = "mutation_tests::";
 
 /// Scenarios that together have every fault at least once. A test next to the scenarios makes sure of that.
-const ALL_FAULTS: &str =
-    "smoke,wide,kill-half,kill-minority+pair+triple,accounts,backup-restore+mixed-versions,growth";
+const ALL_FAULTS: &str = "smoke,wan,kill-half,kill-minority+pair+triple,accounts,backup-restore+mixed-versions,membership";
 
 /// Those of them that need no root.
 const WITHOUT_ROOT: &str =
-    "laptop,wide,kill-half,kill-minority,accounts,backup-restore+mixed-versions,growth";
+    "rootless,wan,kill-half,kill-minority,accounts,backup-restore+mixed-versions,membership";
 
 /// How long libFuzzer runs for each target in the full run. The unit tests play fixed inputs in every run.
 const FUZZ_SECONDS: u64 = 30;

@@ -83,12 +83,12 @@ fn compiled_twice(in_binaries: &Packages, in_all: &Packages) -> Vec<String> {
 }
 
 fn complaints(packages: &Packages) -> Vec<String> {
-    let refused = packages
+    let rejected = packages
         .iter()
         .filter(|(_, expression)| !licence::is_accepted(expression));
-    let refused = refused
+    let rejected = rejected
         .map(|(package, expression)| format!("{package}: licence {expression:?} is not accepted"));
-    refused.chain(doubled(packages)).collect()
+    rejected.chain(doubled(packages)).collect()
 }
 
 fn doubled(packages: &Packages) -> impl Iterator<Item = String> {
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_licence_and_a_second_version_are_named() {
+    fn a_rejected_licence_and_a_second_version_are_named() {
         let packages = packages(&[
             ("a v1.0.0", "GPL-3.0"),
             ("tokio v0.3.0", "MIT"),

@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_licence_that_cannot_be_parsed_is_refused() {
+    fn a_licence_that_cannot_be_parsed_is_rejected() {
         assert!(
             !["", "MIT OR", "(MIT", "MIT)", "MIT MIT", "AND"]
                 .into_iter()

@@ -24,8 +24,8 @@ pub(super) fn is_too_old() -> bool {
         .arg("--version")
         .output();
     // Without an answer, the start tells what is wrong.
-    let is_old = asked.is_ok_and(|answer| {
-        let version = String::from_utf8_lossy(&answer.stdout).into_owned();
+    let is_old = asked.is_ok_and(|response| {
+        let version = String::from_utf8_lossy(&response.stdout).into_owned();
         let minor = version
             .split_once("v2.")
             .and_then(|(_, rest)| rest.split('.').next());
@@ -67,7 +67,7 @@ pub(super) async fn start(directory: &Path) -> Result<System> {
     Ok(system)
 }
 
-/// Creates the stream. JetStream refuses this until its nodes have found each other.
+/// Creates the stream. JetStream rejects this until its nodes have found each other.
 async fn make_stream(server: &str) -> Result<()> {
     const STREAM: &[u8] =
         br#"{"name":"queues","subjects":["q.*"],"retention":"limits","storage":"file","num_replicas":3}"#;
@@ -76,8 +76,8 @@ async fn make_stream(server: &str) -> Result<()> {
     while Instant::now() < deadline {
         let mut nats = Nats::open(server, 0).await?;
         let asked = nats.ask("$JS.API.STREAM.CREATE.queues", STREAM);
-        if let Ok(answer) = tokio::time::timeout(Duration::from_secs(2), asked).await {
-            last = answer?;
+        if let Ok(response) = tokio::time::timeout(Duration::from_secs(2), asked).await {
+            last = response?;
             let text = String::from_utf8_lossy(&last);
             if !text.contains("\"error\"") {
                 return Ok(());

@@ -1,11 +1,11 @@
-//! One sender's open messages to one recipient: their positions, and the retry after a temporary refusal.
+//! One sender's open messages to one recipient: their positions, and the retry after a temporary rejection.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
-use roost_client::wire::v1::{Code, SendAnswer, Status};
+use roost_client::wire::v1::{Code, SendResponse, Status};
 use uuid::Uuid;
 
 /// The open messages of one conversation.
@@ -16,7 +16,7 @@ pub(crate) struct Conversation {
     /// Messages without a final answer, in order.
     open: VecDeque<Message>,
     on_their_way: usize,
-    /// Set after a temporary refusal: nothing is sent until nothing is in flight.
+    /// Set after a temporary rejection: nothing is sent until nothing is in flight.
     stalled: Option<NewChain>,
     /// Accepted messages with their seq. The recipient has not acknowledged them yet.
     accepted: VecDeque<(u64, Instant)>,
@@ -43,8 +43,8 @@ pub(crate) struct Message {
 pub(crate) enum Step {
     /// The message that was due at this time has been accepted.
     Accepted(Instant),
-    /// A message was refused permanently.
-    Refused,
+    /// A message was rejected permanently.
+    Rejected,
     /// A message must be sent again, but not yet.
     Wait,
 }
@@ -79,32 +79,32 @@ impl Conversation {
         goes.then_some(message)
     }
 
-    /// Takes an answer. Final answers come in the order of the messages. A temporary refusal may overtake them, because a server
-    /// refuses messages above the user's limit immediately.
+    /// Takes an answer. Final answers come in the order of the messages. A temporary rejection may overtake them, because a server
+    /// rejects messages above the user's limit immediately.
     ///
     /// # Errors
     /// When an answer is out of order, which is an error of the server.
-    pub(crate) fn answer(&mut self, answer: &SendAnswer) -> Result<Step> {
+    pub(crate) fn answer(&mut self, response: &SendResponse) -> Result<Step> {
         self.on_their_way = self
             .on_their_way
             .checked_sub(1)
             .context("an answer to nothing")?;
-        if let Some(error) = answer.error.as_ref().filter(|error| error.retryable) {
-            let anew = matches!(error.code(), Code::UnknownChain | Code::PositionGap);
+        if let Some(error) = response.error.as_ref().filter(|error| error.retryable) {
+            let anew = matches!(error.code(), Code::UnknownProducer | Code::PositionGap);
             self.stalled.get_or_insert(anew);
             return Ok(Step::Wait);
         }
         let front = self.open.front().context("an answer to nothing")?;
         ensure!(
-            Uuid::parse_str(&answer.id).ok() == Some(front.id),
+            Uuid::parse_str(&response.id).ok() == Some(front.id),
             "answers out of order"
         );
         let due = front.due;
         self.open.pop_front();
-        if answer.status() == Status::Refused {
-            return Ok(Step::Refused);
+        if response.status() == Status::Rejected {
+            return Ok(Step::Rejected);
         }
-        let place = answer.place.context("accepted without a place")?;
+        let place = response.message_ref.context("accepted without a place")?;
         self.accepted.push_back((place.seq, due));
         Ok(Step::Accepted(due))
     }
@@ -163,24 +163,24 @@ mod tests {
 
     use super::*;
 
-    fn answer(message: &Message, code: Option<Code>, seq: u64) -> SendAnswer {
+    fn answer(message: &Message, code: Option<Code>, seq: u64) -> SendResponse {
         let error = code.map(|code| Error {
             code: code.into(),
             retryable: true,
             ..Error::default()
         });
-        SendAnswer {
+        SendResponse {
             id: message.id.to_string(),
             status: match code {
                 None => Status::Accepted.into(),
-                Some(_) => Status::Refused.into(),
+                Some(_) => Status::Rejected.into(),
             },
-            place: code.is_none().then_some(Cursor {
+            message_ref: code.is_none().then_some(Cursor {
                 incarnation: 1,
                 seq,
             }),
             error,
-            ..SendAnswer::default()
+            ..SendResponse::default()
         }
     }
 
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_message_and_what_is_behind_it_go_again_in_order() -> Result<()> {
+    fn a_rejected_message_and_what_is_behind_it_go_again_in_order() -> Result<()> {
         let mut conversation = Conversation::new();
         let sent = [0; 3].map(|_| push(&mut conversation));
         let first = conversation.answer(&answer(&sent[0], None, 1))?;
@@ -214,7 +214,7 @@ mod tests {
     fn an_unknown_chain_is_replaced() -> Result<()> {
         let mut conversation = Conversation::new();
         let sent = push(&mut conversation);
-        let unknown = answer(&sent, Some(Code::UnknownChain), 0);
+        let unknown = answer(&sent, Some(Code::UnknownProducer), 0);
         assert_eq!(conversation.answer(&unknown)?, Step::Wait);
         let again: Vec<_> = conversation.resend().collect();
         assert!(again[0].chain != sent.chain && again[0].position == 1 && again[0].id == sent.id);
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_temporary_refusal_may_overtake_an_answer() -> Result<()> {
+    fn a_temporary_rejection_may_overtake_an_answer() -> Result<()> {
         let mut conversation = Conversation::new();
         let sent = [0; 2].map(|_| push(&mut conversation));
         let overloaded = answer(&sent[1], Some(Code::Overloaded), 0);

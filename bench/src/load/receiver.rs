@@ -63,7 +63,7 @@ impl Receiver {
         match self.session.next().await? {
             In::Entries(entries) => self.on_entries(&entries),
             In::Ack(ack) => {
-                ensure!(ack.error.is_none(), "an ack was refused: {:?}", ack.error);
+                ensure!(ack.error.is_none(), "an ack was rejected: {:?}", ack.error);
                 self.acked_seq = ack.cursor.context("an ack without cursor")?.seq;
                 Ok(())
             }

@@ -22,8 +22,8 @@ pub(super) struct Recorder {
 pub(crate) struct Outcome {
     /// Messages that have gone the whole path of the job.
     pub(crate) done: u64,
-    /// Refusals, including those after which a message was sent again, and sessions that were redirected to another server.
-    pub(crate) refused: u64,
+    /// Rejections, including those after which a message was sent again, and sessions that were redirected to another server.
+    pub(crate) rejected: u64,
     /// From due to *accepted*.
     pub(crate) accepted: Latencies,
     /// From due to the receiver.
@@ -43,7 +43,7 @@ pub(crate) struct Outcome {
 impl Outcome {
     pub(crate) fn add(&mut self, other: &Self) {
         self.done += other.done;
-        self.refused += other.refused;
+        self.rejected += other.rejected;
         self.accepted.add(&other.accepted);
         self.delivered.add(&other.delivered);
         self.told.add(&other.told);
@@ -85,8 +85,8 @@ impl Recorder {
         self.outcome.borrow_mut().done += messages;
     }
 
-    pub(super) fn refused(&self) {
-        self.outcome.borrow_mut().refused += 1;
+    pub(super) fn rejected(&self) {
+        self.outcome.borrow_mut().rejected += 1;
     }
 
     pub(super) fn accepted(&self, due: Instant) {

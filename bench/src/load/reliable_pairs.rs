@@ -98,9 +98,9 @@ impl Pair {
                     self.send(sent, due?).await?;
                     sent += 1;
                 }
-                Some((n, answer)) = self.answers.next() => {
+                Some((n, response)) = self.answers.next() => {
                     let message = &mut self.messages[n];
-                    ensure!(answer?.is_accepted(), "a message was refused permanently");
+                    ensure!(response?.is_accepted(), "a message was rejected permanently");
                     message.accepted = true;
                     self.recorder.accepted(message.due.context("it was sent")?);
                     open -= usize::from(message.seen);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail};
 use roost_client::wire::v1::client_frame::Frame as Out;
 use roost_client::wire::v1::server_frame::Frame as In;
-use roost_client::wire::v1::{Kind, ReceiptAck, Receipts, Send, SendAnswer, Status};
+use roost_client::wire::v1::{Kind, ReceiptAck, Receipts, Send, SendResponse, Status};
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
@@ -18,7 +18,7 @@ use super::recorder::Recorder;
 use super::session::Session;
 use crate::users;
 
-/// The pause before a temporarily refused message is sent again.
+/// The pause before a temporarily rejected message is sent again.
 const PAUSE: Duration = Duration::from_millis(50);
 /// Maximum number of messages in flight in open loop. Further due messages wait here, and the wait counts in their latency.
 const OPEN_LOOP_WINDOW: usize = 1000;
@@ -135,14 +135,14 @@ impl Sender {
         self.session.send(Out::Send(Send {
             id: message.id.to_string(),
             to: self.group.clone().unwrap_or_else(|| users::name(to)),
-            chain: message.chain,
+            producer_id: message.chain,
             position: message.position,
             kind: Kind::Data.into(),
             body,
             sent_at_ms: message.sent_at_ms,
             ttl_ms: 0,
             urgent: false,
-            about: None,
+            relates_to: None,
             status_of: None,
             last_removal: None,
         }));
@@ -161,7 +161,7 @@ impl Sender {
 
     fn on_frame(&mut self, frame: In) -> Result<()> {
         match frame {
-            In::Answer(answer) => self.on_answer(&answer),
+            In::Send(response) => self.on_answer(&response),
             In::Receipts(receipts) => self.on_receipts(&receipts),
             In::Ack(_) | In::Watching(_) => Ok(()),
             // The notice that the group was created.
@@ -170,12 +170,12 @@ impl Sender {
         }
     }
 
-    fn on_answer(&mut self, answer: &SendAnswer) -> Result<()> {
-        let to = self.number(&answer.to);
+    fn on_answer(&mut self, response: &SendResponse) -> Result<()> {
+        let to = self.number(&response.to);
         let to = to.context("an answer about an unknown user")?;
         let conversation = self.conversations.get_mut(&to);
         let conversation = conversation.context("an answer about a user without messages")?;
-        match conversation.answer(answer)? {
+        match conversation.answer(response)? {
             Step::Accepted(due) => {
                 self.recorder.accepted(due);
                 match self.until {
@@ -186,8 +186,8 @@ impl Sender {
                     Until::Told => self.settle(to)?,
                 }
             }
-            Step::Refused => bail!("refused permanently: {:?}", answer.error),
-            Step::Wait => self.recorder.refused(),
+            Step::Rejected => bail!("rejected permanently: {:?}", response.error),
+            Step::Wait => self.recorder.rejected(),
         }
         let conversation = self.conversations.get(&to);
         if conversation.is_some_and(Conversation::is_stalled) {
@@ -211,7 +211,7 @@ impl Sender {
                 .entry(from)
                 .or_insert_with(Conversation::new);
             conversation.delivered(receipt.up_to_seq);
-            for range in &receipt.exactly {
+            for range in &receipt.ranges {
                 conversation.delivered_exactly(range.first..=range.last);
             }
             self.settle(from)?;

@@ -78,7 +78,7 @@ impl Storm {
             let Some(Elsewhere(goodbye)) = error.downcast_ref() else {
                 return Err(error).with_context(|| format!("user {user} at {}", server.uri()));
             };
-            self.recorder.refused();
+            self.recorder.rejected();
             turn += 1;
             let error = goodbye.error.as_ref();
             let after_ms = error.map_or(0, |error| error.retry_after_ms);

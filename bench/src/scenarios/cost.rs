@@ -26,8 +26,12 @@ pub(super) async fn measure(
 
     let (mut run, outcome) = (counted.run, counted.outcome);
     let (messages, replicas) = (outcome.done as f64, roost.replicas());
-    let refused = outcome.refused as f64;
-    run.add("refused and sent again", "per message", refused / messages);
+    let rejected = outcome.rejected as f64;
+    run.add(
+        "rejected and sent again",
+        "per message",
+        rejected / messages,
+    );
     run.add("fsyncs, all nodes", "per message", syncs / messages);
     run.add(
         "written to disk, a replica",

@@ -184,8 +184,8 @@ impl Web {
                     done(FILE_BYTES as u64);
                 }
                 Kind::Download => {
-                    let answer = http.ask(&self.head("GET", &place, user), &[]).await?;
-                    done(answer.body_bytes);
+                    let response = http.ask(&self.head("GET", &place, user), &[]).await?;
+                    done(response.body_bytes);
                 }
             }
         }

@@ -78,7 +78,7 @@ pub(crate) async fn measure(target: &Target, plan: &Plan) -> Result<Run> {
     run.add("server processor", "CPU-s", cpu);
     run.add("per server CPU-second", "msg/CPU-s", messages / cpu);
     run.add("users", "users", f64::from(users.count));
-    run.add("sent to another node", "sessions", total.refused as f64);
+    run.add("sent to another node", "sessions", total.rejected as f64);
     Ok(run)
 }
 

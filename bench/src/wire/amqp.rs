@@ -171,7 +171,7 @@ fn take(input: &mut BytesMut) -> Result<Option<(u8, Bytes)>> {
     Ok(Some((kind, frame.slice(6..6 + bytes))))
 }
 
-/// The arguments of a refusal contain the reason as text.
+/// The arguments of a rejection contain the reason as text.
 fn complaint(method: Method, arguments: &[u8]) -> String {
     let text = String::from_utf8_lossy(arguments);
     format!("RabbitMQ says {method:?}: {text:?}")

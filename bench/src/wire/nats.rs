@@ -32,8 +32,8 @@ impl Nats {
     pub(crate) async fn ask(&mut self, subject: &str, body: &[u8]) -> Result<Bytes> {
         self.publish_to(subject, 0, body);
         loop {
-            if let Some((_, answer)) = self.answer().await? {
-                return Ok(answer);
+            if let Some((_, response)) = self.answer().await? {
+                return Ok(response);
             }
         }
     }
@@ -50,12 +50,12 @@ impl Nats {
     }
 
     pub(super) async fn next(&mut self) -> Result<News> {
-        let Some((slot, answer)) = self.answer().await? else {
+        let Some((slot, response)) = self.answer().await? else {
             return Ok(News::Nothing);
         };
-        let refused = answer.windows(7).any(|part| part == b"\"error\"");
-        let answer = String::from_utf8_lossy(&answer);
-        ensure!(!refused, "JetStream refused a message: {answer}");
+        let rejected = response.windows(7).any(|part| part == b"\"error\"");
+        let response = String::from_utf8_lossy(&response);
+        ensure!(!rejected, "JetStream rejected a message: {response}");
         Ok(News::Accepted(slot))
     }
 

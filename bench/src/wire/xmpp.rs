@@ -175,7 +175,7 @@ impl Reader {
                 RawEvent::ElementHeadOpen(_, (_, name)) => self.open(&name)?,
                 RawEvent::Attribute(_, (None, name), value) if self.depth == 2 => {
                     match (name.as_str(), value.as_str()) {
-                        ("type", "error") => bail!("the server refuses: <{}>", self.stanza.name),
+                        ("type", "error") => bail!("the server rejects: <{}>", self.stanza.name),
                         ("h", count) => self.stanza.taken = Some(count.parse()?),
                         ("type", "get") => self.stanza.is_question = true,
                         ("id", id) => id.clone_into(&mut self.stanza.id),
@@ -203,8 +203,8 @@ impl Reader {
             2 => self.stanza.name = name.to_owned(),
             3 => {
                 self.in_body = name == "body";
-                let refused = matches!(self.stanza.name.as_str(), "error" | "failure" | "failed");
-                ensure!(!refused, "the server refuses: <{name}>");
+                let rejected = matches!(self.stanza.name.as_str(), "error" | "failure" | "failed");
+                ensure!(!rejected, "the server rejects: <{name}>");
             }
             _ => {}
         }
@@ -249,14 +249,14 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_an_error() {
-        for refusal in [
+    fn a_rejection_is_an_error() {
+        for rejection in [
             "<message type='error'><error/></message>",
             "<stream:error><conflict/></stream:error>",
             "<failure><not-authorized/></failure>",
             "</stream:stream>",
         ] {
-            assert!(read(refusal).is_err(), "{refusal}");
+            assert!(read(rejection).is_err(), "{rejection}");
         }
     }
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use roost_chaos_tests::recording_client::{Witness, drained};
-use roost_chaos_tests::test_cluster::{Lab, Setup, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, within};
 use roost_client::{Answer, Credentials, Delivery, Status};
 
 const ANN: &str = "+15550001";
@@ -39,56 +39,56 @@ async fn main() -> ExitCode {
 
 async fn story() -> Result<()> {
     let clock = Clock(Instant::now());
-    let mut lab = Lab::start(Setup::nodes(3).shards(16)).await?;
+    let mut cluster = TestCluster::start(Setup::nodes(3).shards(16)).await?;
     clock.say(format_args!(
         "three nodes are ready: {}",
-        lab.cluster.client_urls().join(" ")
+        cluster.local.client_urls().join(" ")
     ));
-    let ann = lab.add_device(ANN, "phone").await?;
-    let bob = lab.add_device(BOB, "phone").await?;
-    let leader = lab.leader_of(BOB).await?;
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let bob = cluster.add_device(BOB, "phone").await?;
+    let leader = cluster.leader_of(BOB).await?;
     clock.say(format_args!(
         "Ann and Bob have accounts; Bob is offline; node-{leader} leads his shard"
     ));
 
-    let sender = Witness::connect(&lab.history, lab.anywhere(&ann).watch())?;
-    let answers = send_through_a_kill(&mut lab, &clock, &sender, leader).await?;
+    let sender = Witness::connect(&cluster.history, cluster.anywhere(&ann).watch())?;
+    let responses = send_through_a_kill(&mut cluster, &clock, &sender, leader).await?;
     let online = 1 + leader % 3;
-    let listener = Witness::listen(&lab.history, lab.through(online, &bob), None)?;
+    let listener = Witness::listen(&cluster.history, cluster.through(online, &bob), None)?;
     let deliveries = listener.receive(MESSAGES, STEP_LIMIT).await?;
     in_order(&deliveries)?;
     clock.say(format_args!(
         "Bob came online through node-{online}: all {MESSAGES} arrived, once and in order"
     ));
     ticks(
-        &lab,
+        &cluster,
         &clock,
         &sender,
-        &answers,
+        &responses,
         &listener,
         &deliveries,
         &bob,
     )
     .await?;
-    lab.pass().await?;
+    cluster.pass().await?;
     clock.say(format_args!("nothing was lost"));
     Ok(())
 }
 
 /// Ann sends, and the leader of Bob's shard is killed half way.
 async fn send_through_a_kill(
-    lab: &mut Lab,
+    cluster: &mut TestCluster,
     clock: &Clock,
     sender: &Witness,
     leader: u16,
 ) -> Result<Vec<Answer>> {
-    let mut answers = Vec::with_capacity(MESSAGES);
+    let mut responses = Vec::with_capacity(MESSAGES);
     let mut under_way = FuturesUnordered::new();
     let mut killed_at = None;
     let mut longest_wait = Duration::ZERO;
     let mut sent = 0;
     let mut last_answer = Instant::now();
-    while answers.len() < MESSAGES {
+    while responses.len() < MESSAGES {
         while sent < MESSAGES && under_way.len() < PIPELINE {
             sent += 1;
             let body = format!("message {sent} of {MESSAGES}");
@@ -97,24 +97,24 @@ async fn send_through_a_kill(
                 .await?;
             under_way.push(sender.answer(pending, STEP_LIMIT));
         }
-        let answer = under_way
+        let response = under_way
             .next()
             .await
             .context("no message is in flight")??;
         ensure!(
-            answer.is_accepted(),
-            "{} was refused: {:?}",
-            answer.id,
-            answer.error
+            response.is_accepted(),
+            "{} was rejected: {:?}",
+            response.id,
+            response.error
         );
         if killed_at.is_some() {
             longest_wait = longest_wait.max(last_answer.elapsed());
         }
         last_answer = Instant::now();
-        answers.push(answer);
-        if answers.len() == KILL_AFTER {
+        responses.push(response);
+        if responses.len() == KILL_AFTER {
             killed_at = Some(Instant::now());
-            lab.kill(leader).await?;
+            cluster.kill(leader).await?;
             clock.say(format_args!(
                 "{KILL_AFTER} messages accepted, {} in flight: kill -9 of node-{leader}",
                 under_way.len()
@@ -125,7 +125,7 @@ async fn send_through_a_kill(
         "all {MESSAGES} accepted; the kill cost one pause of {:.1} s",
         longest_wait.as_secs_f64()
     ));
-    Ok(answers)
+    Ok(responses)
 }
 
 fn in_order(deliveries: &[Delivery]) -> Result<()> {
@@ -145,39 +145,45 @@ fn in_order(deliveries: &[Delivery]) -> Result<()> {
 
 /// Bob acknowledges the messages, then marks them as read, and Ann sees both.
 async fn ticks(
-    lab: &Lab,
+    cluster: &TestCluster,
     clock: &Clock,
     sender: &Witness,
-    answers: &[Answer],
+    responses: &[Answer],
     listener: &Witness,
     deliveries: &[Delivery],
     bob: &Credentials,
 ) -> Result<()> {
     let last = deliveries.last().context("no message arrived")?.cursor();
     listener.ack(last, STEP_LIMIT).await?;
-    for answer in answers {
-        let answer = sender
-            .wait_status(answer, Status::Delivered, STEP_LIMIT)
+    for response in responses {
+        let response = sender
+            .wait_status(response, Status::Delivered, STEP_LIMIT)
             .await?;
-        ensure!(answer.status != Status::Expired, "{} expired", answer.id);
+        ensure!(
+            response.status != Status::Expired,
+            "{} expired",
+            response.id
+        );
     }
     clock.say(format_args!(
         "Ann sees two ticks on all {MESSAGES}: delivered"
     ));
     listener.mark_read(ANN, last, STEP_LIMIT).await?;
-    for answer in answers {
-        let answer = sender.wait_status(answer, Status::Read, STEP_LIMIT).await?;
+    for response in responses {
+        let response = sender
+            .wait_status(response, Status::Read, STEP_LIMIT)
+            .await?;
         ensure!(
-            answer.status == Status::Read,
+            response.status == Status::Read,
             "{} is {:?}",
-            answer.id,
-            answer.status
+            response.id,
+            response.status
         );
     }
     clock.say(format_args!("Ann sees that Bob has read them"));
     sender.settled();
-    drained(&lab.history, bob);
-    lab.wait_queued(BOB, 0).await?;
+    drained(&cluster.history, bob);
+    cluster.wait_queued(BOB, 0).await?;
     clock.say(format_args!("Bob's queue is empty again"));
     Ok(())
 }

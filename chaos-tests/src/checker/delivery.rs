@@ -19,7 +19,7 @@ pub(super) fn check(facts: &Facts) -> Vec<Violation> {
     found
 }
 
-/// Checks that a delivered message was sent, with this body, and was not refused.
+/// Checks that a delivered message was sent, with this body, and was not rejected.
 fn genuine(facts: &Facts, delivery: &Delivery) -> Option<Violation> {
     let message = delivery.message.clone();
     let device = delivery.device.clone();
@@ -29,8 +29,8 @@ fn genuine(facts: &Facts, delivery: &Delivery) -> Option<Violation> {
     if !sent.sends.iter().any(|send| send.body == delivery.body) {
         return Some(Violation::BodyChanged { message, device });
     }
-    if sent.refused_for_good() {
-        return Some(Violation::RefusedYetDelivered { message, device });
+    if sent.rejected_for_good() {
+        return Some(Violation::RejectedYetDelivered { message, device });
     }
     None
 }
@@ -69,9 +69,9 @@ fn own_places(facts: &Facts) -> Vec<Violation> {
         let places = message
             .answers
             .iter()
-            .filter_map(|(when, answer)| match answer {
+            .filter_map(|(when, response)| match response {
                 Answer::Accepted(place) => Some((*when, *place)),
-                Answer::Refused { .. } => None,
+                Answer::Rejected { .. } => None,
             });
         places.map(move |(when, place)| (when, place, key))
     });

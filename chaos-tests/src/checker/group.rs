@@ -44,7 +44,7 @@ impl Group {
         if envelope.group != self.address {
             return Ok(());
         }
-        let place = envelope.place.context("no place in the group")?.seq;
+        let place = envelope.message_ref.context("no place in the group")?.seq;
         let last = log.0.last_key_value().map_or(0, |(last, _)| *last);
         ensure!(place > last, "place {place} came after {last}");
         log.0.insert(place, self.heard(envelope)?);
@@ -137,7 +137,7 @@ mod tests {
             id: format!("m{seq}"),
             from: from.to_owned(),
             group: "group.1".to_owned(),
-            place: Some(Cursor {
+            message_ref: Some(Cursor {
                 incarnation: 1,
                 seq,
             }),
@@ -186,7 +186,7 @@ mod tests {
         ]);
         let mut entries = vec![own, left];
         entries.extend(guests.iter().map(|seq| at(*seq, "ann")));
-        entries.sort_by_key(|entry| entry.place.map(|place| place.seq));
+        entries.sort_by_key(|entry| entry.message_ref.map(|place| place.seq));
         group().check(&sent, &[anns, bobs], &log(entries))
     }
 

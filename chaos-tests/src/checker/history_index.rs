@@ -51,7 +51,7 @@ pub(super) struct Sending {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Answer {
     Accepted(Place),
-    Refused { code: String, retryable: bool },
+    Rejected { code: String, retryable: bool },
 }
 
 #[derive(Debug, Default)]
@@ -160,18 +160,18 @@ impl Facts {
                 id,
                 place,
             } => self.answer(when, *client, to, id, Answer::Accepted(*place)),
-            Event::Refused {
+            Event::Rejected {
                 client,
                 to,
                 id,
                 code,
                 retryable,
             } => {
-                let answer = Answer::Refused {
+                let response = Answer::Rejected {
                     code: code.clone(),
                     retryable: *retryable,
                 };
-                self.answer(when, *client, to, id, answer);
+                self.answer(when, *client, to, id, response);
             }
             Event::Delivered {
                 client,
@@ -255,9 +255,9 @@ impl Facts {
         self.messages.entry(key).or_default()
     }
 
-    fn answer(&mut self, when: When, client: ClientRun, to: &str, id: &str, answer: Answer) {
+    fn answer(&mut self, when: When, client: ClientRun, to: &str, id: &str, response: Answer) {
         let key = self.key(client, to, id);
-        self.message(key).answers.push((when, answer));
+        self.message(key).answers.push((when, response));
     }
 
     fn delivery(
@@ -421,18 +421,20 @@ impl Client {
 impl Message {
     /// The place in the first acceptance.
     pub(super) fn accepted(&self) -> Option<(When, Place)> {
-        self.answers.iter().find_map(|(when, answer)| match answer {
-            Answer::Accepted(place) => Some((*when, *place)),
-            Answer::Refused { .. } => None,
-        })
+        self.answers
+            .iter()
+            .find_map(|(when, response)| match response {
+                Answer::Accepted(place) => Some((*when, *place)),
+                Answer::Rejected { .. } => None,
+            })
     }
 
     /// `NOT_FOUND` is not final: the message may be accepted once the recipient has an account.
-    pub(super) fn refused_for_good(&self) -> bool {
+    pub(super) fn rejected_for_good(&self) -> bool {
         let is_accepted = self.accepted().is_some();
-        let mut answers = self.answers.iter();
-        answers.any(|(_, answer)| match answer {
-            Answer::Refused { code, retryable } => {
+        let mut responses = self.answers.iter();
+        responses.any(|(_, response)| match response {
+            Answer::Rejected { code, retryable } => {
                 !(*retryable || is_accepted && code == "NOT_FOUND")
             }
             Answer::Accepted(_) => false,

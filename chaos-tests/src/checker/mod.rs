@@ -2,7 +2,7 @@
 //!
 //! A pure function: the same history always gives the same result. It never guesses. What the history leaves open (an answer
 //! that never arrived, a device that was not drained) is no violation. It assumes that no client is dropped while a final
-//! refusal is still in transit to it, because nothing records such a gap in a conversation.
+//! rejection is still in transit to it, because nothing records such a gap in a conversation.
 //!
 //! `facts` turns the lines into messages, devices and clients. `delivery` (C2, C3, C5), `order` (C4), `ticks` (C6) and
 //! `answers` (stable codes) check one aspect each. [`group`] stands alone: it compares what the members of a group have heard.
@@ -71,9 +71,9 @@ pub enum Violation {
         /// The device that received it.
         device: Device,
     },
-    /// The message was delivered although its sender got a final refusal.
-    #[error("delivered after a final refusal: {device} received {message}")]
-    RefusedYetDelivered {
+    /// The message was delivered although its sender got a final rejection.
+    #[error("delivered after a final rejection: {device} received {message}")]
+    RejectedYetDelivered {
         /// The message.
         message: MessageKey,
         /// The device that received it.
@@ -138,7 +138,7 @@ pub enum Violation {
         /// The message that was sent later.
         later: MessageKey,
     },
-    /// A message is missing between others of the same conversation, and was neither refused nor expired.
+    /// A message is missing between others of the same conversation, and was neither rejected nor expired.
     #[error(
         "gap: {device} did not receive {message}, but messages before and after it in the same conversation"
     )]
@@ -159,7 +159,7 @@ pub enum Violation {
         then: String,
     },
     /// An error code that does not fit the events, or has the wrong retryable flag.
-    #[error("wrong error: {message} was refused with {code}, but {why}")]
+    #[error("wrong error: {message} was rejected with {code}, but {why}")]
     WrongError {
         /// The message.
         message: MessageKey,
@@ -220,7 +220,7 @@ impl Violation {
             | Self::RemovedEarly { message, .. }
             | Self::PlaceReused { message, .. }
             | Self::NeverSent { message, .. }
-            | Self::RefusedYetDelivered { message, .. }
+            | Self::RejectedYetDelivered { message, .. }
             | Self::BodyChanged { message, .. }
             | Self::Duplicated { message, .. }
             | Self::CameBack { message, .. }

@@ -150,7 +150,7 @@ fn delivered_in_order(
 }
 
 fn excused(message: &Message) -> bool {
-    message.refused_for_good() || message.may_have_expired(u64::MAX)
+    message.rejected_for_good() || message.may_have_expired(u64::MAX)
 }
 
 /// Neighbours with descending places.

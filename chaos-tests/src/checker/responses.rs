@@ -1,31 +1,31 @@
-//! Checks answers: repeated ids get the same answer, and each refusal has a fitting code.
+//! Checks answers: repeated ids get the same answer, and each rejection has a fitting code.
 
 use super::history_index::{Answer, Facts, Message};
 use super::{MessageKey, Violation};
 
-/// Final refusals of a send: a retry does not help.
+/// Final rejections of a send: a retry does not help.
 const FINAL: [&str; 10] = [
     "NOT_FOUND",
     "QUEUE_FULL",
     "SENDER_QUOTA",
     "TOO_LARGE",
     "INVALID",
-    "ALREADY_ANSWERED",
+    "POSITION_TAKEN",
     "ID_TOO_OLD",
     "UNAUTHENTICATED",
     "DISPLACED",
     "NOT_DELIVERED",
 ];
 
-/// Refusals that ask for a retry under the same id.
+/// Rejections that ask for a retry under the same id.
 const RETRYABLE: [&str; 8] = [
     "OVERLOADED",
     "DISK_LOW",
     "UNAVAILABLE",
     "POSITION_GAP",
-    "UNKNOWN_CHAIN",
+    "UNKNOWN_PRODUCER",
     "CLOCK_AHEAD",
-    "GO_ELSEWHERE",
+    "REDIRECT",
     "SLOW_CONSUMER",
 ];
 
@@ -42,10 +42,10 @@ fn same(key: &MessageKey, message: &Message) -> Option<Violation> {
     let mut finals = message
         .answers
         .iter()
-        .map(|(_, answer)| answer)
-        .filter(|answer| is_final(answer));
+        .map(|(_, response)| response)
+        .filter(|response| is_final(response));
     let first = finals.next()?;
-    let then = finals.find(|answer| *answer != first)?;
+    let then = finals.find(|response| *response != first)?;
     Some(Violation::TwoAnswers {
         message: key.clone(),
         first: shown(first),
@@ -53,21 +53,21 @@ fn same(key: &MessageKey, message: &Message) -> Option<Violation> {
     })
 }
 
-/// `ALREADY_ANSWERED` refers to an earlier final answer that the server no longer has. `NOT_FOUND` holds only until the
+/// `POSITION_TAKEN` refers to an earlier final answer that the server no longer has. `NOT_FOUND` holds only until the
 /// recipient has an account.
-fn is_final(answer: &Answer) -> bool {
-    match answer {
+fn is_final(response: &Answer) -> bool {
+    match response {
         Answer::Accepted(_) => true,
-        Answer::Refused { code, retryable } => {
-            !retryable && !["ALREADY_ANSWERED", "NOT_FOUND"].contains(&code.as_str())
+        Answer::Rejected { code, retryable } => {
+            !retryable && !["POSITION_TAKEN", "NOT_FOUND"].contains(&code.as_str())
         }
     }
 }
 
-fn shown(answer: &Answer) -> String {
-    match answer {
+fn shown(response: &Answer) -> String {
+    match response {
         Answer::Accepted(place) => format!("accepted at {place}"),
-        Answer::Refused { code, .. } => code.clone(),
+        Answer::Rejected { code, .. } => code.clone(),
     }
 }
 
@@ -76,8 +76,8 @@ fn fitting<'a>(
     key: &'a MessageKey,
     message: &'a Message,
 ) -> impl Iterator<Item = Violation> + 'a {
-    message.answers.iter().filter_map(move |(_, answer)| {
-        let Answer::Refused { code, retryable } = answer else {
+    message.answers.iter().filter_map(move |(_, response)| {
+        let Answer::Rejected { code, retryable } = response else {
             return None;
         };
         let why = wrong(facts, key, message, code, *retryable)?;
@@ -105,12 +105,12 @@ fn wrong(
             return Some("this code is retryable and was marked final");
         }
     } else {
-        return Some("a working server never refuses a send with this code");
+        return Some("a working server never rejects a send with this code");
     }
     match code {
         "NOT_FOUND" if was_there(facts, key, message) => Some("the recipient existed"),
         // The server remembers ids for longer than any history lasts.
-        "ID_TOO_OLD" | "ALREADY_ANSWERED" => {
+        "ID_TOO_OLD" | "POSITION_TAKEN" => {
             Some("the server must remember ids and answers for days")
         }
         _ => None,

@@ -97,8 +97,8 @@ impl Story {
         })
     }
 
-    fn refused(&mut self, id: &str, code: &str, retryable: bool) -> &mut Self {
-        self.add(Event::Refused {
+    fn rejected(&mut self, id: &str, code: &str, retryable: bool) -> &mut Self {
+        self.add(Event::Rejected {
             client: SENDER,
             to: BOB.to_owned(),
             id: id.to_owned(),
@@ -188,7 +188,7 @@ fn one() -> Story {
     story
 }
 
-/// Goal: no false alarm. Method: everything that a correct run may contain, once: retries, a refusal and an expiry inside a
+/// Goal: no false alarm. Method: everything that a correct run may contain, once: retries, a rejection and an expiry inside a
 /// conversation, a client that starts again without a cursor, all ticks.
 #[test]
 fn a_clean_history_passes() {
@@ -196,7 +196,7 @@ fn a_clean_history_passes() {
     story.sends(&["a", "b"]).sends_ttl("short", Some(50));
     story.sends(&["full", "c", "b"]);
     story.accepted("a", 1).accepted("b", 2).accepted("short", 3);
-    story.refused("full", "QUEUE_FULL", false);
+    story.rejected("full", "QUEUE_FULL", false);
     story.accepted("c", 4).accepted("b", 2);
     story.delivered(FIRST, "a", 1).acked(FIRST, 1);
     story.delivered(FIRST, "b", 2).wait_ms(100);
@@ -308,13 +308,13 @@ fn a_changed_body_is_found() {
     assert_eq!(story.check(), [changed]);
 }
 
-/// Goal and method: a message is delivered after a final refusal.
+/// Goal and method: a message is delivered after a final rejection.
 #[test]
-fn a_refused_message_that_comes_is_found() {
+fn a_rejected_message_that_comes_is_found() {
     let mut story = Story::new();
-    story.sends(&["a"]).refused("a", "QUEUE_FULL", false);
+    story.sends(&["a"]).rejected("a", "QUEUE_FULL", false);
     story.delivered(FIRST, "a", 1).ends();
-    let came = Violation::RefusedYetDelivered {
+    let came = Violation::RejectedYetDelivered {
         message: key("a"),
         device: device(BOB, 1),
     };
@@ -383,9 +383,12 @@ fn messages_out_of_order_are_found() {
         earlier: key("a"),
         later: key("b"),
     }];
-    let mut answers = Story::new();
-    answers.sends(&["a", "b"]).accepted("a", 2).accepted("b", 1);
-    assert_eq!(answers.check(), swapped);
+    let mut responses = Story::new();
+    responses
+        .sends(&["a", "b"])
+        .accepted("a", 2)
+        .accepted("b", 1);
+    assert_eq!(responses.check(), swapped);
 
     let mut deliveries = Story::new();
     deliveries.sends(&["a", "b"]);
@@ -489,7 +492,7 @@ fn a_gap_in_a_conversation_is_found() {
     assert_eq!(story.check(), [gap]);
 }
 
-/// Goal and method: one id with two places; one id that is accepted and also finally refused.
+/// Goal and method: one id with two places; one id that is accepted and also finally rejected.
 #[test]
 fn two_answers_are_found() {
     let two = |then: &str| {
@@ -503,10 +506,10 @@ fn two_answers_are_found() {
     places.accepted("a", 2).ends();
     assert_eq!(places.check(), two("accepted at 1:2"));
 
-    let mut refused = Story::new();
-    refused.sends(&["a"]).accepted("a", 1);
-    refused.refused("a", "QUEUE_FULL", false);
-    assert_eq!(refused.check(), two("QUEUE_FULL"));
+    let mut rejected = Story::new();
+    rejected.sends(&["a"]).accepted("a", 1);
+    rejected.rejected("a", "QUEUE_FULL", false);
+    assert_eq!(rejected.check(), two("QUEUE_FULL"));
 }
 
 /// Goal: each kind of wrong error is found. Method: a final code marked retryable and the reverse, a code that no send may
@@ -520,11 +523,11 @@ fn a_wrong_error_is_found() {
         ("NONSENSE", true),
         ("NOT_FOUND", false),
         ("ID_TOO_OLD", false),
-        ("ALREADY_ANSWERED", false),
+        ("POSITION_TAKEN", false),
     ];
     for (code, retryable) in cases {
         let mut story = Story::new();
-        story.sends(&["a"]).refused("a", code, retryable);
+        story.sends(&["a"]).rejected("a", code, retryable);
         let found = story.check();
         assert!(
             matches!(&found[..], [Violation::WrongError { code: told, .. }] if told == code),
@@ -619,10 +622,10 @@ fn a_place_that_two_messages_have_had_is_found() {
         first: key(first),
         place: place(1),
     };
-    let mut answers = Story::new();
-    answers.sends(&["a"]).accepted("a", 1);
-    answers.sends(&["b"]).accepted("b", 1);
-    assert_eq!(answers.check(), [reused("b", "a")]);
+    let mut responses = Story::new();
+    responses.sends(&["a"]).accepted("a", 1);
+    responses.sends(&["b"]).accepted("b", 1);
+    assert_eq!(responses.check(), [reused("b", "a")]);
 
     let mut came = Story::new();
     came.sends(&["a", "b"]).accepted("a", 1);

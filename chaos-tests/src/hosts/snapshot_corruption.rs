@@ -151,12 +151,12 @@ mod tests {
             let ask = async move {
                 let mut client = PeerClient::connect(url).await.unwrap();
                 let nothing = futures::stream::pending();
-                let answer = match lane {
+                let response = match lane {
                     "control" => client.control(nothing).await,
                     "traffic" => client.traffic(nothing).await,
                     _ => client.bulk(nothing).await,
                 };
-                drop(answer);
+                drop(response);
             };
             let asking = tokio::spawn(ask);
             let (mut stream, _) = listener.accept().await.unwrap();

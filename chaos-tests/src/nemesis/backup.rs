@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use super::{EFFECT_LIMIT, Fault, Field, Step, WHOLE_LIMIT};
 use crate::backups::Backups;
 use crate::cli;
-use crate::test_cluster::{Lab, Servers, Setup, until, within};
+use crate::test_cluster::{Servers, Setup, TestCluster, until, within};
 
 /// With this rate, and so many bytes in a queue, the states take seconds to copy.
 const SLOW: &str = "[raft]\nsnapshot_bytes_per_second = 1048576\n";
@@ -58,22 +58,32 @@ struct People {
 
 impl People {
     async fn add(field: &mut Field) -> Result<Self> {
-        let (first, lab) = (field.chance.random_range(1_000_000..9_000_000), &field.lab);
+        let (first, cluster) = (
+            field.chance.random_range(1_000_000..9_000_000),
+            &field.cluster,
+        );
         let mut readers = Vec::new();
         for number in first..=first + READERS + 1 {
-            readers.push(lab.add_device(&format!("+4918{number}"), "phone").await?);
+            readers.push(
+                cluster
+                    .add_device(&format!("+4918{number}"), "phone")
+                    .await?,
+            );
         }
         let (writer, hoarder) = (readers.remove(0), readers.remove(0));
-        let account = Accounts::new(lab.cluster.client_urls())?
-            .trust(lab.trust())
+        let account = Accounts::new(cluster.local.client_urls())?
+            .trust(cluster.trust())
             .login(&writer)?;
         let members = readers.iter().map(|reader| reader.user.clone()).collect();
         let group = account.create_group("Backup", members).await?.group;
-        let (path, mut content) = (lab.directory().join("backed-up.bin"), vec![0; FILE_BYTES]);
+        let (path, mut content) = (
+            cluster.directory().join("backed-up.bin"),
+            vec![0; FILE_BYTES],
+        );
         field.chance.fill_bytes(&mut content);
         fs::write(&path, content)?;
         let file = account.upload(&path, &readers[0].user, |_, _| ()).await?;
-        let client = Client::connect(lab.anywhere(&writer))?;
+        let client = Client::connect(cluster.anywhere(&writer))?;
         for _ in 0..BALLAST_MESSAGES {
             send(&client, &hoarder.user, vec![0; BALLAST_BYTES]).await?;
         }
@@ -117,14 +127,14 @@ impl People {
 
 async fn send(client: &Client, to: &str, body: Vec<u8>) -> Result<()> {
     let sent = async { client.send(to, body, SendOptions::default()).await?.await };
-    let answer = within(WHOLE_LIMIT, "a message is accepted", sent).await??;
-    ensure!(answer.is_accepted(), "refused: {:?}", answer.error);
+    let response = within(WHOLE_LIMIT, "a message is accepted", sent).await??;
+    ensure!(response.is_accepted(), "rejected: {:?}", response.error);
     Ok(())
 }
 
 fn set_settings(field: &mut Field, toml: &str) -> Result<()> {
     for k in &field.members {
-        let node = field.lab.cluster.node_mut(*k);
+        let node = field.cluster.local.node_mut(*k);
         toml.clone_into(&mut node.overrides_mut().toml);
         node.reload()?;
     }
@@ -134,7 +144,7 @@ fn set_settings(field: &mut Field, toml: &str) -> Result<()> {
 /// Writes a backup, and kills the leader of a shard soon after the cut. Returns what the command has printed.
 async fn write(field: &mut Field, backups: &Backups) -> Result<String> {
     let kill = async {
-        let nodes = field.lab.cluster.nodes();
+        let nodes = field.cluster.local.nodes();
         let logs: Vec<_> = nodes
             .iter()
             .map(|node| node.data_dir().join("admin.log"))
@@ -152,8 +162,8 @@ async fn write(field: &mut Field, backups: &Backups) -> Result<String> {
         .await?;
         sleep(Duration::from_millis(field.chance.random_range(0..500))).await;
         let (leader, _) = field.any_leader().await?;
-        field.lab.kill(leader).await?;
-        field.lab.restart(leader).await
+        field.cluster.kill(leader).await?;
+        field.cluster.restart(leader).await
     };
     let ((), output) = futures::try_join!(kill, backups.run(&["backup"], &[]))?;
     let output = output.expect(cli::OK)?;
@@ -166,52 +176,53 @@ async fn write(field: &mut Field, backups: &Backups) -> Result<String> {
 
 impl Made {
     /// A second cluster from the backup, of five nodes, whose first one is gone.
-    async fn restore(&self, shards: u32) -> Result<Lab> {
-        let mut lab = Lab::prepare(Setup::nodes(5).shards(shards), |config| config.founders(3))?;
+    async fn restore(&self, shards: u32) -> Result<TestCluster> {
+        let mut cluster =
+            TestCluster::prepare(Setup::nodes(5).shards(shards), |config| config.founders(3))?;
         self.backups
-            .restore(lab.cluster.node(1), &[])
+            .restore(cluster.local.node(1), &[])
             .await?
             .expect(cli::OK)?;
         for (nodes, replicas) in [(1..=1, 1), (2..=3, 3), (4..=5, 3)] {
             for k in nodes.clone() {
-                lab.cluster.node_mut(k).start()?;
+                cluster.local.node_mut(k).start()?;
             }
             for k in nodes.clone() {
-                lab.cluster.node_mut(k).wait_ready().await?;
+                cluster.local.node_mut(k).wait_ready().await?;
             }
             until(WHOLE_LIMIT, "the new nodes have replicas", async || {
-                let is_whole = lab.has_replicas(replicas).await?
-                    && lab.admin()?.status().await?.moves.is_empty();
-                let holders = lab.holders().await?;
+                let is_whole = cluster.has_replicas(replicas).await?
+                    && cluster.admin()?.status().await?.moves.is_empty();
+                let holders = cluster.holders().await?;
                 let is_used = |k| holders.values().any(|nodes| nodes.contains(&k));
                 Ok((is_whole && nodes.clone().all(is_used)).then_some(()))
             })
             .await?;
         }
-        Ok(lab)
+        Ok(cluster)
     }
 
     /// Checks that each reader gets what has waited, once and in order, and then a new message. Returns the number of messages.
-    async fn check(&self, lab: &mut Lab) -> Result<usize> {
+    async fn check(&self, cluster: &mut TestCluster) -> Result<usize> {
         let People {
             writer,
             readers,
             group,
             file,
         } = &self.people;
-        let account = Accounts::new(lab.cluster.client_urls())?.login(&readers[0])?;
+        let account = Accounts::new(cluster.local.client_urls())?.login(&readers[0])?;
         // This checks the file's digest.
         account
-            .download(&writer.user, file, lab.directory(), |_, _| ())
+            .download(&writer.user, file, cluster.directory(), |_, _| ())
             .await?;
-        lab.kill(1).await?;
-        let client = Client::connect(lab.anywhere(writer))?;
+        cluster.kill(1).await?;
+        let client = Client::connect(cluster.anywhere(writer))?;
         for to in self.people.recipients() {
             send(&client, to, END.into()).await?;
         }
         let mut all = 0;
         for reader in readers {
-            let received = within(WHOLE_LIMIT, "all messages", receive(lab, reader)).await??;
+            let received = within(WHOLE_LIMIT, "all messages", receive(cluster, reader)).await??;
             for (to, count) in [&reader.user, group].into_iter().zip(received) {
                 let waiting = self.waiting[to];
                 ensure!(
@@ -226,8 +237,8 @@ impl Made {
 }
 
 /// The number of messages before [`END`]: those to the reader, and those to the group.
-async fn receive(lab: &Lab, reader: &Credentials) -> Result<[usize; 2]> {
-    let client = Client::connect(lab.anywhere(reader).attach(AttachOptions::default()))?;
+async fn receive(cluster: &TestCluster, reader: &Credentials) -> Result<[usize; 2]> {
+    let client = Client::connect(cluster.anywhere(reader).attach(AttachOptions::default()))?;
     let (mut entries, mut counts, mut ends) = (client.entries(), [0; 2], 0);
     while let Some(incoming) = entries.next().await {
         client.ack(incoming.cursor());
@@ -253,8 +264,11 @@ impl Fault for BackupRestore {
     fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
         Box::pin(async move {
             set_settings(field, SLOW)?;
-            let (people, backups) = (People::add(field).await?, Backups::of(&field.lab).await?);
-            let (servers, (stop, stopped)) = (field.lab.servers(), watch::channel(false));
+            let (people, backups) = (
+                People::add(field).await?,
+                Backups::of(&field.cluster).await?,
+            );
+            let (servers, (stop, stopped)) = (field.cluster.servers(), watch::channel(false));
             let backup = async {
                 sleep(100 * PAUSE).await;
                 let printed = write(field, &backups).await;
@@ -263,7 +277,7 @@ impl Fault for BackupRestore {
             };
             let (accepted, printed) = futures::try_join!(people.write(&servers, stopped), backup)?;
             eprintln!("  {printed}");
-            let backup_ms = field.lab.admin()?.status().await?.backup_ms;
+            let backup_ms = field.cluster.admin()?.status().await?.backup_ms;
             let before = |times: Vec<u64>| {
                 times.partition_point(|at_ms| at_ms + CLOCKS_DIFFER_MS < backup_ms)
             };
@@ -287,12 +301,15 @@ impl Fault for BackupRestore {
     fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
         Box::pin(async move {
             let made = self.made.take().context("there is no backup")?;
-            let mut lab = made
-                .restore(field.lab.shards())
+            let mut cluster = made
+                .restore(field.cluster.shards())
                 .await
                 .context("the restoration")?;
-            let messages = made.check(&mut lab).await.context("the restored cluster")?;
-            lab.pass().await?;
+            let messages = made
+                .check(&mut cluster)
+                .await
+                .context("the restored cluster")?;
+            cluster.pass().await?;
             Ok(format!(
                 "the restored cluster has grown to 3 and 5 nodes, and has delivered all {messages} messages that waited"
             ))

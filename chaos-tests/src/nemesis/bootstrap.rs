@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use tokio::time::sleep;
 
 use super::{Fault, Field, Step};
-use crate::test_cluster::Lab;
+use crate::test_cluster::TestCluster;
 
 /// The nodes that create the cluster. The others join later.
 pub const FOUNDERS: u16 = 3;
@@ -21,10 +21,10 @@ const RACE_PAUSE_MS: u64 = 800;
 ///
 /// # Errors
 /// When a process cannot be started or killed.
-pub async fn race(lab: &mut Lab, chance: &mut StdRng) -> Result<()> {
+pub async fn race(cluster: &mut TestCluster, chance: &mut StdRng) -> Result<()> {
     for _ in 0..RACE_STEPS {
         let k = chance.random_range(1..=FOUNDERS);
-        let node = lab.cluster.node_mut(k);
+        let node = cluster.local.node_mut(k);
         if node.is_running() {
             node.kill().await?;
         } else {
@@ -33,7 +33,7 @@ pub async fn race(lab: &mut Lab, chance: &mut StdRng) -> Result<()> {
         sleep(Duration::from_millis(chance.random_range(0..RACE_PAUSE_MS))).await;
     }
     for k in 1..=FOUNDERS {
-        let node = lab.cluster.node_mut(k);
+        let node = cluster.local.node_mut(k);
         if !node.is_running() {
             node.start()?;
         }
@@ -59,8 +59,8 @@ impl Fault for FoundingRace {
             let mut clusters = Vec::new();
             let mut starts = 0;
             for k in 1..=FOUNDERS {
-                starts += field.lab.log(k)?.matches("the node starts").count();
-                clusters.push(field.lab.admin_through(k)?.status().await?.cluster_id);
+                starts += field.cluster.log(k)?.matches("the node starts").count();
+                clusters.push(field.cluster.admin_through(k)?.status().await?.cluster_id);
             }
             ensure!(
                 starts > usize::from(FOUNDERS),

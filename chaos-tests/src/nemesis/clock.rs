@@ -12,7 +12,7 @@ use rand::Rng as _;
 
 use super::{EFFECT_LIMIT, Fault, Field, Step};
 use crate::history::Event;
-use crate::test_cluster::{Lab, until};
+use crate::test_cluster::{TestCluster, until};
 
 /// Clock offset beyond which a node gives up its leaderships.
 const OFFSET_MAX_MS: u64 = 30_000;
@@ -33,8 +33,11 @@ impl Wrong {
     ///
     /// # Errors
     /// When the file cannot be written.
-    pub fn tell(self, lab: &Lab, k: u16) -> Result<()> {
-        let (file, text) = (file(lab, k), format!("{}000 {}", self.ahead, self.gains_ms));
+    pub fn tell(self, cluster: &TestCluster, k: u16) -> Result<()> {
+        let (file, text) = (
+            file(cluster, k),
+            format!("{}000 {}", self.ahead, self.gains_ms),
+        );
         // Replace the file atomically, because the node may be reading it.
         let draft = file.with_extension("draft");
         fs::write(&draft, text)?;
@@ -46,16 +49,16 @@ impl Wrong {
 ///
 /// # Errors
 /// When the file cannot be written.
-pub fn prepare(lab: &mut Lab, k: u16) -> Result<()> {
-    Wrong::default().tell(lab, k)?;
-    let file = file(lab, k);
-    let env = &mut lab.cluster.node_mut(k).overrides_mut().env;
+pub fn prepare(cluster: &mut TestCluster, k: u16) -> Result<()> {
+    Wrong::default().tell(cluster, k)?;
+    let file = file(cluster, k);
+    let env = &mut cluster.local.node_mut(k).overrides_mut().env;
     env.insert("ROOST_FAILPOINT_CLOCK".into(), file.into());
     Ok(())
 }
 
-fn file(lab: &Lab, k: u16) -> PathBuf {
-    lab.directory().join(format!("clock-{k}"))
+fn file(cluster: &TestCluster, k: u16) -> PathBuf {
+    cluster.directory().join(format!("clock-{k}"))
 }
 
 /// A clock that jumps by some seconds, first in one direction, then in the other.
@@ -83,12 +86,12 @@ impl Jump {
     fn jump(&mut self, field: &Field, by: i64) -> Result<()> {
         self.now = by;
         let what = format!("clock of node {} {by:+} s", self.node);
-        field.lab.fault(what);
+        field.cluster.fault(what);
         let wrong = Wrong {
             ahead: by,
             gains_ms: 0,
         };
-        wrong.tell(&field.lab, self.node)
+        wrong.tell(&field.cluster, self.node)
     }
 
     /// Waits for the expected offset in the node's own metric.
@@ -164,17 +167,17 @@ impl Fault for Drift {
         Box::pin(async move {
             self.node = field.any_leader().await?.0;
             field
-                .lab
+                .cluster
                 .fault(format!("clock of node {} too fast", self.node));
             // The node treats its clock as right until its offset reaches this limit.
-            field.lab.history.record(Event::ClocksApart {
+            field.cluster.history.record(Event::ClocksApart {
                 up_to_ms: OFFSET_MAX_MS,
             });
             let wrong = Wrong {
                 ahead: 0,
                 gains_ms: 100,
             };
-            wrong.tell(&field.lab, self.node)
+            wrong.tell(&field.cluster, self.node)
         })
     }
 
@@ -195,8 +198,8 @@ impl Fault for Drift {
 }
 
 async fn heal(field: &mut Field, k: u16) -> Result<()> {
-    field.lab.fault(format!("clock of node {k} right"));
-    Wrong::default().tell(&field.lab, k)?;
+    field.cluster.fault(format!("clock of node {k} right"));
+    Wrong::default().tell(&field.cluster, k)?;
     let read = wait_offset(field, k, |offset| offset.abs() < 1.0).await?;
     ensure!(
         read.abs() < 1.0,
@@ -209,7 +212,7 @@ async fn heal(field: &mut Field, k: u16) -> Result<()> {
 async fn wait_offset(field: &Field, k: u16, wanted: impl Fn(f64) -> bool) -> Result<f64> {
     let what = format!("node {k} measures the expected offset of its clock");
     until(EFFECT_LIMIT, &what, async || {
-        let offset = field.lab.metric(k, OFFSET).await?;
+        let offset = field.cluster.metric(k, OFFSET).await?;
         Ok(offset.filter(|offset| wanted(*offset)))
     })
     .await

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::{EFFECT_LIMIT, Fault, Field, Step};
-use crate::test_cluster::{Lab, until};
+use crate::test_cluster::{TestCluster, until};
 
 /// Limit of open files for each node: the usual default of a system.
 const NODE_FILES: &str = "--nofile=1024:1024";
@@ -27,8 +27,8 @@ const LIMIT: &str = "roost_node_connections_limit{port=\"client\"}";
 const CLOSED: &str = "roost_node_closed_connections_total";
 
 /// Limits the open files of node `k` from its next start on.
-pub fn prepare(lab: &mut Lab, k: u16) {
-    let prefix = &mut lab.cluster.node_mut(k).overrides_mut().prefix;
+pub fn prepare(cluster: &mut TestCluster, k: u16) {
+    let prefix = &mut cluster.local.node_mut(k).overrides_mut().prefix;
     prefix.extend(["prlimit".into(), NODE_FILES.into()]);
 }
 
@@ -46,9 +46,9 @@ impl Fault for Flood {
     fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
         Box::pin(async move {
             allow_open_files()?;
-            field.lab.fault(self.name());
+            field.cluster.fault(self.name());
             let from = field.hosts.strangers();
-            for node in field.lab.cluster.nodes() {
+            for node in field.cluster.local.nodes() {
                 self.floods.spawn(flood(from, node.client_address()));
             }
             Ok(())
@@ -64,7 +64,7 @@ impl Fault for Flood {
                     // The port for metrics must answer throughout.
                     let metric = async |name| {
                         field
-                            .lab
+                            .cluster
                             .metric(k, name)
                             .await
                             .map(Option::unwrap_or_default)
@@ -84,7 +84,7 @@ impl Fault for Flood {
 
     fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
         Box::pin(async move {
-            field.lab.fault("the flood ends");
+            field.cluster.fault("the flood ends");
             ensure!(
                 self.floods.try_join_next().is_none(),
                 "the flood ended too early"
@@ -99,7 +99,7 @@ impl Fault for Flood {
 async fn flood(from: IpAddr, to: SocketAddr) {
     let mut held = VecDeque::new();
     loop {
-        // A busy node refuses some connections.
+        // A busy node rejects some connections.
         if let Ok(Ok(connection)) = timeout(CONNECT_LIMIT, connect(from, to)).await {
             held.push_back(connection);
         }

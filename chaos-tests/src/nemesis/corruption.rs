@@ -95,7 +95,7 @@ impl Damage {
     }
 
     fn has_said_so(&self, field: &Field) -> Result<Option<String>> {
-        let said = field.lab.log(self.node)?.split_off(self.said);
+        let said = field.cluster.log(self.node)?.split_off(self.said);
         let line = said.lines().find(|line| line.contains(WORD));
         Ok(line.map(ToOwned::to_owned))
     }
@@ -125,7 +125,7 @@ impl Fault for Damage {
     fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
         Box::pin(async move {
             self.node = field.bad_disk()?;
-            let directory = field.lab.cluster.node(self.node).data_dir();
+            let directory = field.cluster.local.node(self.node).data_dir();
             if self.part == Part::Tables {
                 until(MET_LIMIT, "tables that can be damaged", async || {
                     Ok((!tables(&directory)?.is_empty()).then_some(()))
@@ -133,12 +133,12 @@ impl Fault for Damage {
                 .await?;
             }
             if !self.running {
-                field.lab.cluster.node_mut(self.node).kill().await?;
+                field.cluster.local.node_mut(self.node).kill().await?;
             }
-            self.said = field.lab.log(self.node)?.len();
+            self.said = field.cluster.log(self.node)?.len();
             self.strike(&directory)?;
             field
-                .lab
+                .cluster
                 .fault(format!("{} {:?}", self.name(), self.struck));
             if !self.running {
                 ensure!(!self.struck.is_empty(), "there was nothing to damage");
@@ -150,14 +150,14 @@ impl Fault for Damage {
 
     fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
         Box::pin(async move {
-            let directory = field.lab.cluster.node(self.node).data_dir();
+            let directory = field.cluster.local.node(self.node).data_dir();
             let what = format!("node {} reports the damage", self.node);
             let begun = Instant::now();
             let words = until(MET_LIMIT, &what, async || {
                 // Data in memory hides the damage, so new files are damaged too: the node reads them when it rewrites them. A node
                 // that was dead may never read its old file again.
                 let is_hidden = self.running || begun.elapsed() > MET_LIMIT / 3;
-                if is_hidden && field.lab.cluster.node_mut(self.node).is_running() {
+                if is_hidden && field.cluster.local.node_mut(self.node).is_running() {
                     self.strike(&directory)?;
                 }
                 self.has_said_so(field)

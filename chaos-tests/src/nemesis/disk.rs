@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use tokio::process::Command;
 
 use super::{EFFECT_LIMIT, Fault, Field, Step};
-use crate::test_cluster::{Lab, within};
+use crate::test_cluster::{TestCluster, within};
 
 /// Size of a node's disk image, a sparse file.
 const SIZE_BYTES: u64 = 1 << 30;
@@ -35,9 +35,9 @@ const FILLER: &str = "filler";
 ///
 /// # Errors
 /// Without root, or when a command fails.
-pub async fn prepare(lab: &Lab) -> Result<()> {
-    for node in lab.cluster.nodes() {
-        let image = image(lab, node.name());
+pub async fn prepare(cluster: &TestCluster) -> Result<()> {
+    for node in cluster.local.nodes() {
+        let image = image(cluster, node.name());
         File::create(&image)?.set_len(SIZE_BYTES)?;
         fs::create_dir_all(node.data_dir())?;
         run(Command::new("mkfs.ext4")
@@ -51,8 +51,8 @@ pub async fn prepare(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-fn image(lab: &Lab, name: &str) -> PathBuf {
-    lab.directory().join(format!("{name}.ext4"))
+fn image(cluster: &TestCluster, name: &str) -> PathBuf {
+    cluster.directory().join(format!("{name}.ext4"))
 }
 
 async fn mount(image: &Path, at: &Path) -> Result<()> {
@@ -64,18 +64,18 @@ async fn mount(image: &Path, at: &Path) -> Result<()> {
 ///
 /// # Errors
 /// When a process has files open on one of them.
-pub async fn take_off(lab: &Lab) -> Result<()> {
-    for node in lab.cluster.nodes() {
+pub async fn take_off(cluster: &TestCluster) -> Result<()> {
+    for node in cluster.local.nodes() {
         run(Command::new("umount").arg(node.data_dir())).await?;
     }
     Ok(())
 }
 
 /// Unmounts a node's disk and mounts it again, as after a reboot. No process may have files open on it.
-async fn mount_again(lab: &Lab, k: u16) -> Result<()> {
-    let node = lab.cluster.node(k);
+async fn mount_again(cluster: &TestCluster, k: u16) -> Result<()> {
+    let node = cluster.local.node(k);
     run(Command::new("umount").arg(node.data_dir())).await?;
-    mount(&image(lab, node.name()), &node.data_dir()).await
+    mount(&image(cluster, node.name()), &node.data_dir()).await
 }
 
 pub(super) async fn run(command: &mut Command) -> Result<()> {
@@ -136,17 +136,19 @@ impl Fault for PowerLoss {
         Box::pin(async move {
             let count = if self.all { field.nodes() } else { 1 };
             self.dark = field.any_nodes(count);
-            field.lab.fault(format!("power loss of {:?}", self.dark));
+            field
+                .cluster
+                .fault(format!("power loss of {:?}", self.dark));
             let mut shutdown = Command::new("perl");
             shutdown.args(["-e", SHUTDOWN]);
             for k in &self.dark {
-                let directory = field.lab.cluster.node(*k).data_dir();
+                let directory = field.cluster.local.node(*k).data_dir();
                 fs::write(directory.join(CANARY), vec![b'c'; CANARY_BYTES])?;
                 shutdown.arg(directory);
             }
             run(&mut shutdown).await?;
             for k in &self.dark {
-                let node = field.lab.cluster.node_mut(*k);
+                let node = field.cluster.local.node_mut(*k);
                 // A node without its disk may already have ended.
                 if node.is_running() {
                     node.kill().await?;
@@ -161,8 +163,8 @@ impl Fault for PowerLoss {
     fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
         Box::pin(async move {
             for k in &self.dark {
-                mount_again(&field.lab, *k).await?;
-                let canary = field.lab.cluster.node(*k).data_dir().join(CANARY);
+                mount_again(&field.cluster, *k).await?;
+                let canary = field.cluster.local.node(*k).data_dir().join(CANARY);
                 let kept = fs::read(&canary).unwrap_or_default();
                 ensure!(
                     kept != vec![b'c'; CANARY_BYTES],
@@ -200,8 +202,10 @@ impl Fault for Full {
     fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
         Box::pin(async move {
             self.node = field.any_leader().await?.0;
-            let filler = field.lab.cluster.node(self.node).data_dir().join(FILLER);
-            field.lab.fault(format!("disk of node {} full", self.node));
+            let filler = field.cluster.local.node(self.node).data_dir().join(FILLER);
+            field
+                .cluster
+                .fault(format!("disk of node {} full", self.node));
             fill(&filler).await;
             Ok(())
         })
@@ -209,12 +213,12 @@ impl Fault for Full {
 
     fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
         Box::pin(async move {
-            let directory = field.lab.cluster.node(self.node).data_dir();
+            let directory = field.cluster.local.node(self.node).data_dir();
             let (probe, filler) = (directory.join(CANARY), directory.join(FILLER));
             for _ in 0..FULL_PROBES {
-                let refused = fs::write(&probe, vec![b'c'; PROBE_BYTES]);
+                let rejected = fs::write(&probe, vec![b'c'; PROBE_BYTES]);
                 let _ = fs::remove_file(&probe);
-                if let Err(error) = refused {
+                if let Err(error) = rejected {
                     return Ok(format!(
                         "writing a probe file on node {} failed: {error}",
                         self.node
@@ -230,7 +234,7 @@ impl Fault for Full {
     fn go_on<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, bool> {
         Box::pin(async move {
             // Fill the space that the node frees.
-            fill(&field.lab.cluster.node(self.node).data_dir().join(FILLER)).await;
+            fill(&field.cluster.local.node(self.node).data_dir().join(FILLER)).await;
             Ok(true)
         })
     }
@@ -238,9 +242,9 @@ impl Fault for Full {
     fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
         Box::pin(async move {
             field
-                .lab
+                .cluster
                 .fault(format!("disk of node {} has free space", self.node));
-            let node = field.lab.cluster.node(self.node);
+            let node = field.cluster.local.node(self.node);
             fs::remove_file(node.data_dir().join(FILLER))?;
             // A node that could not write may have ended, which the contract allows.
             field.start(&[self.node])
@@ -278,9 +282,9 @@ impl Fault for ReadOnly {
         Box::pin(async move {
             self.node = field.any_leader().await?.0;
             field
-                .lab
+                .cluster
                 .fault(format!("disk of node {} read-only", self.node));
-            let directory = field.lab.cluster.node(self.node).data_dir();
+            let directory = field.cluster.local.node(self.node).data_dir();
             let mut abort = Command::new("mount");
             run(abort.args(["-o", "remount,abort"]).arg(directory)).await
         })
@@ -288,9 +292,9 @@ impl Fault for ReadOnly {
 
     fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
         Box::pin(async move {
-            let node = field.lab.cluster.node_mut(self.node);
-            let refused = fs::write(node.data_dir().join(CANARY), b"c");
-            let Err(error) = refused else {
+            let node = field.cluster.local.node_mut(self.node);
+            let rejected = fs::write(node.data_dir().join(CANARY), b"c");
+            let Err(error) = rejected else {
                 bail!("the disk of node {} still accepts writes", self.node);
             };
             let ended = within(
@@ -313,7 +317,7 @@ impl Fault for ReadOnly {
 
     fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
         Box::pin(async move {
-            mount_again(&field.lab, self.node).await?;
+            mount_again(&field.cluster, self.node).await?;
             field.start(&[self.node])
         })
     }

@@ -82,11 +82,11 @@ impl Frozen {
     }
 
     fn canary(&self, field: &Field) -> PathBuf {
-        field.lab.cluster.node(self.node).data_dir().join(CANARY)
+        field.cluster.local.node(self.node).data_dir().join(CANARY)
     }
 
     async fn freeze(&self, field: &Field, flag: &str) -> Result<()> {
-        freeze(&field.lab.cluster.node(self.node).data_dir(), flag).await
+        freeze(&field.cluster.local.node(self.node).data_dir(), flag).await
     }
 
     fn write(&self, field: &Field) -> Result<Child> {
@@ -166,11 +166,11 @@ impl Fault for Frozen {
         Box::pin(async move {
             self.node = field.any_leader().await?.0;
             let words = format!("{} of node {}", self.name(), self.node);
-            field.lab.fault(words);
+            field.cluster.fault(words);
             match self.pace {
                 Pace::Stalls => self.stall(field).await?,
                 Pace::Hangs => {
-                    self.hanging = Some(field.lab.cluster.node(self.node).data_dir());
+                    self.hanging = Some(field.cluster.local.node(self.node).data_dir());
                     self.freeze(field, "--freeze").await?;
                     self.probe = Some(self.write(field)?);
                 }
@@ -178,7 +178,7 @@ impl Fault for Frozen {
                     self.usually = self.measure(field).await?.0;
                     let mut slow = Command::new("perl");
                     slow.args(["-e", SLOW])
-                        .arg(field.lab.cluster.node(self.node).data_dir())
+                        .arg(field.cluster.local.node(self.node).data_dir())
                         .args([SLOW_PAUSE, SLOW_MOMENT].map(|time| time.as_secs_f64().to_string()));
                     self.slowly = Some(slow.stdin(Stdio::piped()).spawn()?);
                 }
@@ -220,7 +220,7 @@ impl Fault for Frozen {
     fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
         Box::pin(async move {
             field
-                .lab
+                .cluster
                 .fault(format!("disk of node {} answers again", self.node));
             if let Some(mut slow) = self.slowly.take() {
                 drop(slow.stdin.take());

@@ -9,7 +9,7 @@ use super::{EFFECT_LIMIT, Fault, Field, Step};
 use crate::test_cluster::until;
 
 /// Metric of the node: the role of each of its replicas.
-const ROLE: &str = "roost_raft_role_code";
+const ROLE: &str = "roost_raft_role";
 
 /// A node that starts again on an empty disk. The heal puts the old disk back.
 #[derive(Debug, Default)]
@@ -19,17 +19,17 @@ pub struct Wiped {
 
 impl Wiped {
     fn aside(&self, field: &Field) -> PathBuf {
-        field.lab.directory().join(format!("old-{}", self.node))
+        field.cluster.directory().join(format!("old-{}", self.node))
     }
 
     /// Checks that the node is not ready and has no replica, so that it cannot vote.
     async fn stays_out(&self, field: &Field) -> Result<()> {
-        let answer = field.lab.cluster.node(self.node).get("/readyz").await?;
+        let response = field.cluster.local.node(self.node).get("/readyz").await?;
         ensure!(
-            answer.status != 200,
+            response.status != 200,
             "the wiped node reports that it is ready"
         );
-        let role = field.lab.metric(self.node, ROLE).await?;
+        let role = field.cluster.metric(self.node, ROLE).await?;
         ensure!(role.unwrap_or(0.0) == 0.0, "the wiped node has a replica");
         Ok(())
     }
@@ -66,9 +66,11 @@ impl Fault for Wiped {
     fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
         Box::pin(async move {
             self.node = field.bad_disk()?;
-            field.lab.fault(format!("disk of node {} wiped", self.node));
+            field
+                .cluster
+                .fault(format!("disk of node {} wiped", self.node));
             let aside = self.aside(field);
-            let node = field.lab.cluster.node_mut(self.node);
+            let node = field.cluster.local.node_mut(self.node);
             node.kill().await?;
             fs::create_dir_all(&aside)?;
             Self::move_all(&node.data_dir(), &aside)?;
@@ -79,19 +81,19 @@ impl Fault for Wiped {
 
     fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
         Box::pin(async move {
-            let node = field.lab.cluster.node(self.node);
+            let node = field.cluster.local.node(self.node);
             let why = until(
                 EFFECT_LIMIT,
                 "the wiped node says why it is not ready",
                 async || {
-                    let Ok(answer) = node.get("/readyz").await else {
+                    let Ok(response) = node.get("/readyz").await else {
                         return Ok(None);
                     };
                     ensure!(
-                        answer.status != 200,
+                        response.status != 200,
                         "the wiped node reports that it is ready"
                     );
-                    let why = answer.body.trim().to_owned();
+                    let why = response.body.trim().to_owned();
                     // Every node answers this in its first moments.
                     Ok(Some(why).filter(|why| !why.is_empty() && !why.contains("is starting")))
                 },
@@ -115,10 +117,10 @@ impl Fault for Wiped {
     fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
         Box::pin(async move {
             let aside = self.aside(field);
-            let node = field.lab.cluster.node_mut(self.node);
+            let node = field.cluster.local.node_mut(self.node);
             node.kill().await?;
             let directory = node.data_dir();
-            let gone = field.lab.directory().join("gone");
+            let gone = field.cluster.directory().join("gone");
             fs::create_dir_all(&gone)?;
             Self::move_all(&directory, &gone)?;
             Self::move_all(&aside, &directory)?;

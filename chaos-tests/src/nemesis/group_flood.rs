@@ -35,11 +35,12 @@ impl Fault for Crowd {
     fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
         Box::pin(async move {
             let number = field.chance.random_range(1_000_000..9_000_000_u32);
-            let lab = &field.lab;
-            lab.fault(self.name());
-            let person = async |number| lab.add_device(&format!("+4917{number}"), "phone").await;
+            let cluster = &field.cluster;
+            cluster.fault(self.name());
+            let person =
+                async |number| cluster.add_device(&format!("+4917{number}"), "phone").await;
             let (stranger, listener) = (person(number).await?, person(number + 1).await?);
-            let accounts = Accounts::new(lab.cluster.client_urls())?.trust(lab.trust());
+            let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
             let owner = accounts.login(&stranger)?;
             let mut groups = Vec::new();
             for _ in 0..GROUPS {
@@ -47,7 +48,7 @@ impl Fault for Crowd {
                 let members = absent.chain([listener.user.clone()]).collect();
                 groups.push(owner.create_group("Crowd", members).await?.group);
             }
-            let client = Client::connect(lab.anywhere(&stranger))?;
+            let client = Client::connect(cluster.anywhere(&stranger))?;
             let count = Arc::clone(&self.sent);
             self.flood.spawn(async move {
                 for group in groups.iter().cycle() {
@@ -75,7 +76,7 @@ impl Fault for Crowd {
 
     fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
         Box::pin(async move {
-            field.lab.fault("the flood of the groups ends");
+            field.cluster.fault("the flood of the groups ends");
             ensure!(
                 self.flood.try_join_next().is_none(),
                 "the flood ended too early"

@@ -34,13 +34,14 @@ impl Half {
     async fn add_users(&mut self, field: &mut Field) -> Result<()> {
         let alive: BTreeSet<u16> = self.alive.iter().copied().collect();
         let first: u32 = field.chance.random_range(0..1_000_000);
-        let holders = field.lab.holders().await?;
+        let holders = field.cluster.holders().await?;
         for (shard, nodes) in &holders {
             if 2 * nodes.intersection(&alive).count() > nodes.len() {
                 let mut names = (first..).map(|number| format!("+1556{number:07}"));
-                let user = names.find(|user| field.lab.shard_of(user) == *shard);
+                let user = names.find(|user| field.cluster.shard_of(user) == *shard);
                 let user = user.context("no name for the shard")?;
-                self.users.push(field.lab.add_device(&user, "phone").await?);
+                self.users
+                    .push(field.cluster.add_device(&user, "phone").await?);
             }
         }
         ensure!(
@@ -54,7 +55,7 @@ impl Half {
 
     fn start(&self, field: &mut Field, nodes: &[u16]) -> Result<()> {
         for k in nodes {
-            AWAY.tell(&field.lab, *k)?;
+            AWAY.tell(&field.cluster, *k)?;
         }
         field.start(nodes)
     }
@@ -62,15 +63,15 @@ impl Half {
 
 /// Sends a message from a user to itself, receives it and acknowledges it.
 async fn note_to_self(field: &Field, servers: &Servers, user: &Credentials) -> Result<()> {
-    let client = Witness::listen(&field.lab.history, servers.options(user), None)?;
+    let client = Witness::listen(&field.cluster.history, servers.options(user), None)?;
     let bodies = [b"half".to_vec()];
     let sent = client.send_all(&user.user, "half", &bodies, RECOVERY_LIMIT);
-    let shard = field.lab.shard_of(&user.user);
+    let shard = field.cluster.shard_of(&user.user);
     sent.await
         .with_context(|| format!("shard {shard} has its majority but does not serve"))?;
     let deliveries = client.receive(1, RECOVERY_LIMIT).await?;
     client.ack(deliveries[0].cursor(), RECOVERY_LIMIT).await?;
-    drained(&field.lab.history, user);
+    drained(&field.cluster.history, user);
     client.close().await;
     Ok(())
 }
@@ -90,11 +91,11 @@ impl Fault for Half {
             self.alive = field.any_nodes(field.nodes() / 2);
             self.add_users(field).await?;
             let what = format!("kill -9 of all; nodes {:?} start again", self.alive);
-            field.lab.fault(what);
-            field.lab.history.record(Event::ClocksApart {
+            field.cluster.fault(what);
+            field.cluster.history.record(Event::ClocksApart {
                 up_to_ms: AWAY.ahead.unsigned_abs() * 1_000,
             });
-            field.lab.cluster.kill_all().await?;
+            field.cluster.local.kill_all().await?;
             self.start(field, &self.alive)
         })
     }
@@ -103,8 +104,8 @@ impl Fault for Half {
         Box::pin(async move {
             let dead = field.others(&self.alive);
             for k in &dead {
-                let answer = field.lab.cluster.node(*k).get("/healthz").await;
-                ensure!(answer.is_err(), "node {k} still answers");
+                let response = field.cluster.local.node(*k).get("/healthz").await;
+                ensure!(response.is_err(), "node {k} still answers");
             }
             let served = self.users.len();
             Ok(format!(
@@ -116,7 +117,7 @@ impl Fault for Half {
     fn go_on<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, bool> {
         Box::pin(async move {
             if !self.is_served {
-                let alive = field.lab.servers().only(&self.alive);
+                let alive = field.cluster.servers().only(&self.alive);
                 let notes = self.users.iter();
                 try_join_all(notes.map(|user| note_to_self(field, &alive, user))).await?;
                 self.is_served = true;

@@ -70,8 +70,12 @@ impl Rival {
 
     /// Connects the recipient to the node that will be killed.
     fn listen(&self, field: &Field, recipient: &Credentials) -> Result<Witness> {
-        let options = field.lab.servers().only(&[self.node]).options(recipient);
-        Witness::listen(&field.lab.history, options, None)
+        let options = field
+            .cluster
+            .servers()
+            .only(&[self.node])
+            .options(recipient);
+        Witness::listen(&field.cluster.history, options, None)
     }
 
     /// Receives until `wanted` different entries have arrived.
@@ -95,13 +99,13 @@ impl Rival {
     async fn play(&mut self, field: &mut Field) -> Result<()> {
         let name: u32 = field.chance.random_range(0..1_000_000);
         let (from, to) = (format!("+1777{name:06}1"), format!("+1777{name:06}2"));
-        let sender = field.lab.add_device(&from, "phone").await?;
-        let recipient = field.lab.add_device(&to, "phone").await?;
+        let sender = field.cluster.add_device(&from, "phone").await?;
+        let recipient = field.cluster.add_device(&to, "phone").await?;
         self.recipient = Some(recipient.clone());
         self.node = field.any_node();
         // The sender uses the other nodes, so that it gets an answer for every message.
-        let others = field.lab.servers().only(&field.others(&[self.node]));
-        let sender = Witness::connect(&field.lab.history, others.options(&sender))?;
+        let others = field.cluster.servers().only(&field.others(&[self.node]));
+        let sender = Witness::connect(&field.cluster.history, others.options(&sender))?;
         let bodies = vec![vec![7; BODY_BYTES]; self.experiment.messages()];
         match self.experiment {
             Experiment::ReceiverKilled => {
@@ -109,7 +113,7 @@ impl Rival {
                 let sending = sender.send_all(&to, "killed", &bodies, LIMIT);
                 let killing = async {
                     self.receive(&listener, bodies.len() / 3, LIMIT).await?;
-                    field.lab.kill(self.node).await
+                    field.cluster.kill(self.node).await
                 };
                 futures::try_join!(sending, killing)?;
             }
@@ -120,7 +124,7 @@ impl Rival {
                     .await?;
                 self.receive(&listener, BEFORE, LIMIT).await?;
                 field
-                    .lab
+                    .cluster
                     .fault(format!("clients' links to node {} cut", self.node));
                 field.hosts.part(&[CLIENTS], &[self.node]).await?;
                 field.prove_cut(CLIENTS, self.node).await?;
@@ -128,12 +132,12 @@ impl Rival {
                 sender
                     .send_all(&to, "dead", &bodies[BEFORE..], LIMIT)
                     .await?;
-                field.lab.kill(self.node).await?;
+                field.cluster.kill(self.node).await?;
             }
             Experiment::AllKilled => {
                 sender.send_all(&to, "all", &bodies, LIMIT).await?;
-                field.lab.fault("kill -9 of all nodes");
-                field.lab.cluster.kill_all().await?;
+                field.cluster.fault("kill -9 of all nodes");
+                field.cluster.local.kill_all().await?;
             }
         }
         Ok(())
@@ -175,7 +179,7 @@ impl Fault for Rival {
         Box::pin(async move {
             let dead = self.dead(field);
             for k in &dead {
-                let node = field.lab.cluster.node_mut(*k);
+                let node = field.cluster.local.node_mut(*k);
                 ensure!(!node.is_running(), "node {k} still runs");
             }
             let (came, all) = (self.seen.len(), self.experiment.messages());
@@ -192,8 +196,8 @@ impl Fault for Rival {
             let dead = self.dead(field);
             field.start(&dead)?;
             let recipient = self.recipient.take().context("there is no recipient")?;
-            let options = field.lab.servers().options(&recipient);
-            let listener = Witness::listen(&field.lab.history, options, None)?;
+            let options = field.cluster.servers().options(&recipient);
+            let listener = Witness::listen(&field.cluster.history, options, None)?;
             let received = self.receive(&listener, self.experiment.messages(), HEAL_LIMIT);
             let received = received.await;
             if let (Ok(()), Some(last)) = (&received, self.seen.last()) {
@@ -201,9 +205,9 @@ impl Fault for Rival {
             }
             listener.close().await;
             // Messages that have not arrived by now are lost.
-            drained(&field.lab.history, &recipient);
+            drained(&field.cluster.history, &recipient);
             received?;
-            field.lab.wait_queued(&recipient.user, 0).await
+            field.cluster.wait_queued(&recipient.user, 0).await
         })
     }
 }

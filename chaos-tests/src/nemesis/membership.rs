@@ -11,12 +11,12 @@ use anyhow::{Context as _, Result, ensure};
 use rand::Rng as _;
 use roost_admin_client::AdminError;
 use roost_proto::admin::{RecoverShardRequest, Shard, StatusResponse};
-use roost_proto::storage::Standing;
+use roost_proto::storage::NodeState;
 use tokio::time::sleep;
 
 use super::process::distinct_shards;
 use super::{EFFECT_LIMIT, Fault, Field, Step};
-use crate::test_cluster::{Lab, until};
+use crate::test_cluster::{TestCluster, until};
 
 /// Zones of the nodes, in turn.
 const ZONES: u16 = 3;
@@ -33,9 +33,9 @@ const PORTS_AWAY: u16 = 1_000;
 pub const SETTINGS: &str = "[cluster]\nreplace_after_ms = 3000\n";
 
 /// Puts each node into a zone.
-pub fn prepare(lab: &mut Lab, nodes: u16) {
+pub fn prepare(cluster: &mut TestCluster, nodes: u16) {
     for k in 1..=nodes {
-        lab.cluster.node_mut(k).overrides_mut().toml = zone(k);
+        cluster.local.node_mut(k).overrides_mut().toml = zone(k);
     }
 }
 
@@ -95,13 +95,14 @@ impl Growth {
     /// Lets new nodes join, as far as there are hosts without data.
     fn join(field: &mut Field, count: usize) -> Result<Vec<u16>> {
         let hosts = 1..=field.nodes();
-        let is_new =
-            |k: &u16| !field.members.contains(k) && !field.lab.cluster.node(*k).data_dir().exists();
+        let is_new = |k: &u16| {
+            !field.members.contains(k) && !field.cluster.local.node(*k).data_dir().exists()
+        };
         let new: Vec<u16> = hosts.filter(is_new).take(count).collect();
         ensure!(!new.is_empty(), "every host has run a node already");
         for k in &new {
-            field.lab.fault(format!("node {k} joins"));
-            field.lab.cluster.node_mut(*k).start()?;
+            field.cluster.fault(format!("node {k} joins"));
+            field.cluster.local.node_mut(*k).start()?;
             field.members.push(*k);
         }
         Ok(new)
@@ -122,7 +123,7 @@ impl Growth {
     /// Whether these nodes hold replicas, and no replica is on its way.
     async fn settled(field: &Field, nodes: &[u16]) -> Result<bool> {
         // A node that has just started may not answer yet.
-        let Ok(status) = field.lab.admin()?.status().await else {
+        let Ok(status) = field.cluster.admin()?.status().await else {
             return Ok(false);
         };
         let is_in_use = |k: &u16| id_of(field, &status, *k).is_some_and(|id| holds(&status, id));
@@ -132,7 +133,7 @@ impl Growth {
     /// Two nodes that have two of the three replicas of a user shard. The meta shard keeps its majority, so that it could give up
     /// their disks.
     async fn majority_of_a_shard(field: &Field) -> Result<Vec<u16>> {
-        let status = field.lab.admin()?.status().await?;
+        let status = field.cluster.admin()?.status().await?;
         let on = |shard: &Shard, k: u16| {
             let id = id_of(field, &status, k);
             shard
@@ -153,13 +154,13 @@ impl Growth {
 
     /// Where the volume of node `k` is while it is not mounted.
     fn unmounted(field: &Field, k: u16) -> PathBuf {
-        field.lab.directory().join(format!("volume-{k}"))
+        field.cluster.directory().join(format!("volume-{k}"))
     }
 
     /// Kills both nodes for good, and recovers each shard that has no majority left. The second node dies some time after the first, so
     /// that the third one has everything that was accepted, and nothing may be lost.
     async fn recover(field: &mut Field, nodes: &[u16]) -> Result<()> {
-        let status = field.lab.admin()?.status().await?;
+        let status = field.cluster.admin()?.status().await?;
         let ids: Vec<_> = nodes.iter().map(|k| id_of(field, &status, *k)).collect();
         let is_lost = |shard: &&Shard| {
             let replicas = || shard.replicas.iter().map(|replica| &*replica.node);
@@ -169,26 +170,26 @@ impl Growth {
         let shards = status.shards.iter().filter(is_lost);
         let shards: Vec<u32> = shards.map(|shard| shard.id).collect();
         for k in nodes {
-            field.lab.kill(*k).await?;
-            fs::remove_dir_all(field.lab.cluster.node(*k).data_dir())?;
+            field.cluster.kill(*k).await?;
+            fs::remove_dir_all(field.cluster.local.node(*k).data_dir())?;
             sleep(CAUGHT_UP_AFTER).await;
         }
         let names = nodes
             .iter()
-            .map(|k| field.lab.cluster.node(*k).name().to_owned());
+            .map(|k| field.cluster.local.node(*k).name().to_owned());
         let lost: Vec<String> = names.collect();
         for shard in shards {
-            field.lab.fault(format!("shard {shard} is recovered"));
+            field.cluster.fault(format!("shard {shard} is recovered"));
             until(SETTLED_LIMIT, "a shard is recovered", async || {
                 let request = RecoverShardRequest {
                     shard,
                     lost: lost.clone(),
                     ..RecoverShardRequest::default()
                 };
-                match field.lab.admin()?.recover_shard(request).await {
-                    Ok(answer) => Ok((!answer.is_under_way).then_some(())),
+                match field.cluster.admin()?.recover_shard(request).await {
+                    Ok(response) => Ok((!response.in_progress).then_some(())),
                     // The nodes may count as answering for a while.
-                    Err(AdminError::Refused(_) | AdminError::Unavailable(_)) => Ok(None),
+                    Err(AdminError::Rejected(_) | AdminError::Unavailable(_)) => Ok(None),
                     Err(error) => Err(error.into()),
                 }
             })
@@ -197,15 +198,15 @@ impl Growth {
         Ok(())
     }
 
-    async fn set(field: &Field, k: u16, standing: Standing) -> Result<()> {
-        let name = field.lab.cluster.node(k).name().to_owned();
+    async fn set(field: &Field, k: u16, state: NodeState) -> Result<()> {
+        let name = field.cluster.local.node(k).name().to_owned();
         until(
             EFFECT_LIMIT,
-            &format!("node {k} is {standing:?}"),
-            async || match field.lab.admin()?.set_standing(&name, standing).await {
+            &format!("node {k} is {state:?}"),
+            async || match field.cluster.admin()?.set_node_state(&name, state).await {
                 Ok(_) => Ok(Some(())),
                 // A dead node may count as answering for a while, and the meta shard may have no leader.
-                Err(AdminError::Refused(_) | AdminError::Unavailable(_)) => Ok(None),
+                Err(AdminError::Rejected(_) | AdminError::Unavailable(_)) => Ok(None),
                 Err(error) => Err(error.into()),
             },
         )
@@ -217,20 +218,20 @@ impl Growth {
         self.is_disturbed = true;
         if self.change == Change::JoinAndLose {
             let k = self.nodes[0];
-            field.lab.kill(k).await?;
-            field.lab.fault(format!("node {k} loses its disk"));
-            let node = field.lab.cluster.node_mut(k);
+            field.cluster.kill(k).await?;
+            field.cluster.fault(format!("node {k} loses its disk"));
+            let node = field.cluster.local.node_mut(k);
             fs::remove_dir_all(node.data_dir())?;
             return Ok(node.start()?);
         }
         let others = field.others(&self.nodes);
         let other = others[field.chance.random_range(0..others.len())];
         if matches!(self.change, Change::Join | Change::Remove) {
-            field.lab.kill(other).await?;
+            field.cluster.kill(other).await?;
             return field.start(&[other]);
         }
         field
-            .lab
+            .cluster
             .fault(format!("reset of all connections of node {other}"));
         field.hosts.reset(other).await?;
         Ok(())
@@ -239,10 +240,10 @@ impl Growth {
 
 /// The id of node `k`, if the cluster knows it.
 fn id_of<'s>(field: &Field, status: &'s StatusResponse, k: u16) -> Option<&'s str> {
-    let name = field.lab.cluster.node(k).name();
+    let name = field.cluster.local.node(k).name();
     let mut nodes = status.nodes.iter();
     // Its former self counts as lost, if its disk was.
-    let node = nodes.find(|node| node.name == name && node.standing() != Standing::Lost);
+    let node = nodes.find(|node| node.name == name && node.state() != NodeState::Lost);
     node.map(|node| node.id.as_str())
 }
 
@@ -298,25 +299,25 @@ impl Fault for Growth {
                 _ => vec![k],
             };
             let k = self.nodes[0];
-            let status = field.lab.admin()?.status().await?;
+            let status = field.cluster.admin()?.status().await?;
             let id = id_of(field, &status, k).context("the cluster does not know the node")?;
             self.id = id.to_owned();
             if self.change == Change::Remove {
-                field.lab.fault(format!("node {k} leaves"));
-                return Self::set(field, k, Standing::Leaving).await;
+                field.cluster.fault(format!("node {k} leaves"));
+                return Self::set(field, k, NodeState::Leaving).await;
             }
             for k in &self.nodes {
-                field.lab.kill(*k).await?;
+                field.cluster.kill(*k).await?;
                 if self.change == Change::Unmounted {
                     let volume = Self::unmounted(field, *k);
-                    let node = field.lab.cluster.node_mut(*k);
+                    let node = field.cluster.local.node_mut(*k);
                     fs::rename(node.data_dir(), volume)?;
                     node.start()?;
                 }
             }
-            let node = field.lab.cluster.node_mut(k);
+            let node = field.cluster.local.node_mut(k);
             match self.change {
-                Change::Replace => Self::set(field, k, Standing::Lost).await,
+                Change::Replace => Self::set(field, k, NodeState::Lost).await,
                 Change::LostVolume => {
                     fs::remove_dir_all(node.data_dir())?;
                     Ok(node.start()?)
@@ -351,11 +352,11 @@ impl Fault for Growth {
             }
             if self.change == Change::Unmounted {
                 for k in nodes {
-                    let node = field.lab.cluster.node(*k);
+                    let node = field.cluster.local.node(*k);
                     until(EFFECT_LIMIT, "an empty disk has to wait", async || {
-                        let answer = node.get("/readyz").await;
-                        let waits =
-                            answer.is_ok_and(|answer| answer.body.contains("needs that disk"));
+                        let response = node.get("/readyz").await;
+                        let waits = response
+                            .is_ok_and(|response| response.body.contains("needs that disk"));
                         Ok(waits.then_some(()))
                     })
                     .await?;
@@ -365,19 +366,19 @@ impl Fault for Growth {
                 ));
             }
             if self.change == Change::Recovered {
-                let recoveries = field.lab.admin()?.status().await?.recoveries.len();
+                let recoveries = field.cluster.admin()?.status().await?.recoveries.len();
                 ensure!(recoveries > 0, "no shard was recovered");
                 return Ok(format!(
                     "the disks of nodes {nodes:?} are lost; recoveries: {recoveries}"
                 ));
             }
             until(EFFECT_LIMIT, "the change has an effect", async || {
-                let Ok(status) = field.lab.admin()?.status().await else {
+                let Ok(status) = field.cluster.admin()?.status().await else {
                     return Ok(None);
                 };
                 let now = id_of(field, &status, k);
                 let old = status.nodes.iter().find(|node| node.id == self.id);
-                let standing = old.map(|node| node.standing());
+                let state = old.map(|node| node.state());
                 let moved = "this node announced its record to the meta shard";
                 let effect = match self.change {
                     Change::Join | Change::JoinAndLose => {
@@ -387,14 +388,14 @@ impl Fault for Growth {
                         .filter(|id| *id != self.id)
                         .map(|id| format!("node {k} belongs to the cluster again, as {id}")),
                     Change::Renamed => {
-                        let log = field.lab.log(k)?;
+                        let log = field.cluster.log(k)?;
                         let told = log.lines().rev().find(|line| line.contains(moved));
                         told.filter(|line| line.contains(&self.port.to_string()))
                             .map(|_| format!("the cluster knows node {k} at port {}", self.port))
                     }
-                    _ => match standing {
-                        Some(Standing::Serving) => None,
-                        Some(standing) => Some(format!("node {k} is {standing:?}")),
+                    _ => match state {
+                        Some(NodeState::Serving) => None,
+                        Some(state) => Some(format!("node {k} is {state:?}")),
                         None => Some(format!("node {k} has left already")),
                     },
                 };
@@ -414,7 +415,7 @@ impl Fault for Growth {
                     Self::settled(field, &self.nodes).await
                 }
                 Change::Remove | Change::Replace => {
-                    let Ok(status) = field.lab.admin()?.status().await else {
+                    let Ok(status) = field.cluster.admin()?.status().await else {
                         return Ok(false);
                     };
                     let is_gone = status.nodes.iter().all(|node| node.id != self.id);
@@ -433,16 +434,16 @@ impl Fault for Growth {
                 Change::Remove | Change::Replace => {
                     let k = self.nodes[0];
                     field.members.retain(|member| *member != k);
-                    if field.lab.cluster.node_mut(k).is_running() {
-                        field.lab.kill(k).await?;
+                    if field.cluster.local.node_mut(k).is_running() {
+                        field.cluster.kill(k).await?;
                     }
                     Ok(())
                 }
                 Change::Unmounted => {
                     for k in &self.nodes {
-                        field.lab.kill(*k).await?;
+                        field.cluster.kill(*k).await?;
                         let volume = Self::unmounted(field, *k);
-                        let directory = field.lab.cluster.node(*k).data_dir();
+                        let directory = field.cluster.local.node(*k).data_dir();
                         fs::remove_dir_all(&directory)?;
                         fs::rename(volume, directory)?;
                     }

@@ -64,10 +64,10 @@ impl Fault for MemoryLimit {
     fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
         Box::pin(async move {
             self.node = field.any_leader().await?.0;
-            let process = field.lab.cluster.node(self.node).pid();
+            let process = field.cluster.local.node(self.node).pid();
             let process = process.context("no process")?;
             field
-                .lab
+                .cluster
                 .fault(format!("memory limit on node {}", self.node));
             let group = sandbox::memory_groups().join(sandbox::group_name());
             fs::create_dir(&group).with_context(|| format!("making {}", group.display()))?;
@@ -89,7 +89,7 @@ impl Fault for MemoryLimit {
                 },
             );
             let hits = hit.await?;
-            let lives = field.lab.cluster.node_mut(self.node).is_running();
+            let lives = field.cluster.local.node_mut(self.node).is_running();
             let state = if lives {
                 "it still runs"
             } else {
@@ -105,7 +105,7 @@ impl Fault for MemoryLimit {
     fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
         Box::pin(async move {
             field
-                .lab
+                .cluster
                 .fault(format!("no memory limit on node {}", self.node));
             until(EFFECT_LIMIT, "the memory limit is removed", async || {
                 Ok(self.lift().ok())

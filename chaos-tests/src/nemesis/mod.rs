@@ -34,7 +34,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 
 use crate::hosts::{Arrivals, Hosts, PACKET_BYTES};
-use crate::test_cluster::{Lab, until};
+use crate::test_cluster::{TestCluster, until};
 
 /// Time-out of a probe packet, on a link that must be whole and on one that must be cut.
 const PROBE_PATIENCE: Duration = Duration::from_millis(300);
@@ -52,7 +52,7 @@ const STARTS_MAX: usize = 4;
 #[derive(Debug)]
 pub struct Field {
     /// The cluster.
-    pub lab: Lab,
+    pub cluster: TestCluster,
     /// Hosts and links that the nodes run on.
     pub hosts: Hosts,
     /// Random numbers, seeded by the run.
@@ -174,7 +174,7 @@ impl Field {
             "a leader that no other fault has struck",
             async || {
                 for user in &users {
-                    let leader = self.lab.leader_of(user).await?;
+                    let leader = self.cluster.leader_of(user).await?;
                     if !self.struck.contains(&leader) {
                         return Ok(Some((leader, user.clone())));
                     }
@@ -243,12 +243,12 @@ impl Field {
     /// # Errors
     /// When there is no such leader in time.
     pub async fn wait_other_leader(&self, user: &str, than: &[u16]) -> Result<u16> {
-        let shard = self.lab.shard_of(user);
+        let shard = self.cluster.shard_of(user);
         let what = format!("a leader of shard {shard} outside nodes {than:?}");
         until(EFFECT_LIMIT, &what, async || {
             for k in self.others(than) {
                 // A node that has just joined the majority may not answer yet.
-                if let Ok(Some(leader)) = self.lab.leader_seen_by(k, shard).await
+                if let Ok(Some(leader)) = self.cluster.leader_seen_by(k, shard).await
                     && !than.contains(&leader)
                 {
                     return Ok(Some(leader));
@@ -265,7 +265,7 @@ impl Field {
     /// When a process does not start.
     pub fn start(&mut self, nodes: &[u16]) -> Result<()> {
         for k in nodes {
-            let node = self.lab.cluster.node_mut(*k);
+            let node = self.cluster.local.node_mut(*k);
             if !node.is_running() {
                 node.start().context("after the heal")?;
             }
@@ -287,7 +287,7 @@ impl Field {
                     return Err(error);
                 }
                 starts_left -= 1;
-                self.lab
+                self.cluster
                     .fault(format!("nodes {ended:?} ended and are started again"));
                 self.start(&ended)?;
             }
@@ -307,7 +307,7 @@ impl Field {
 
     async fn wait_ready(&mut self) -> Result<()> {
         for k in &self.members {
-            self.lab.cluster.node_mut(*k).wait_ready().await?;
+            self.cluster.local.node_mut(*k).wait_ready().await?;
         }
         Ok(())
     }
@@ -315,15 +315,15 @@ impl Field {
     /// Nodes of the cluster that do not run.
     fn ended(&mut self) -> Vec<u16> {
         let mut ended = self.members.clone();
-        ended.retain(|k| !self.lab.cluster.node_mut(*k).is_running());
+        ended.retain(|k| !self.cluster.local.node_mut(*k).is_running());
         ended
     }
 
     async fn is_whole(&self) -> Result<bool> {
-        let mut nodes = self.lab.cluster.nodes().iter();
+        let mut nodes = self.cluster.local.nodes().iter();
         if nodes.any(|node| node.data_dir().join(SET_ASIDE).exists()) {
             return Ok(false);
         }
-        self.lab.has_replicas(self.replicas).await
+        self.cluster.has_replicas(self.replicas).await
     }
 }

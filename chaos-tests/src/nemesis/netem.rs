@@ -32,7 +32,7 @@ impl Fault for Loss {
 
     fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
         Box::pin(async move {
-            field.lab.fault(self.name());
+            field.cluster.fault(self.name());
             for k in 1..=field.nodes() {
                 field.hosts.lose(k, self.percent).await?;
             }
@@ -81,7 +81,7 @@ impl Fault for Late {
 
     fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
         Box::pin(async move {
-            field.lab.fault(self.name());
+            field.cluster.fault(self.name());
             for k in 1..=field.nodes() {
                 let seed = field.chance.random();
                 field.hosts.delay(k, self.delay, seed).await?;
@@ -148,7 +148,7 @@ impl Fault for Squeeze {
 
     fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
         Box::pin(async move {
-            field.lab.fault(self.name());
+            field.cluster.fault(self.name());
             for k in 1..=field.nodes() {
                 field.hosts.squeeze(k, self.bits_per_second).await?;
             }
@@ -185,7 +185,7 @@ impl Fault for Squeeze {
 }
 
 async fn heal_links(field: &mut Field) -> Result<()> {
-    field.lab.fault("all links whole");
+    field.cluster.fault("all links whole");
     field.hosts.heal().await?;
     field.prove_all_whole().await
 }

@@ -84,7 +84,7 @@ impl Partition {
     }
 
     async fn apply(&self, field: &mut Field) -> Result<()> {
-        field.lab.fault(format!("cut {:?}", self.cuts));
+        field.cluster.fault(format!("cut {:?}", self.cuts));
         for (from, to) in &self.cuts {
             field.hosts.cut(*from, *to).await?;
         }
@@ -147,7 +147,7 @@ impl Fault for Partition {
 
     fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
         Box::pin(async move {
-            field.lab.fault("all links whole");
+            field.cluster.fault("all links whole");
             field.hosts.heal().await?;
             field.prove_all_whole().await
         })
@@ -176,7 +176,7 @@ impl Flapping {
     /// Cuts whole links or restores cut ones, and checks the result.
     async fn turn(&mut self, field: &mut Field) -> Result<()> {
         if self.is_cut {
-            field.lab.fault("all links whole");
+            field.cluster.fault("all links whole");
             field.hosts.heal().await?;
         } else {
             self.partition.apply(field).await?;
@@ -228,7 +228,7 @@ impl Fault for Flapping {
 
     fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
         Box::pin(async move {
-            field.lab.fault("all links whole");
+            field.cluster.fault("all links whole");
             field.hosts.heal().await?;
             field.prove_all_whole().await
         })
@@ -247,7 +247,7 @@ impl Resets {
         let node = field.any_node();
         let ended = field.hosts.reset(node).await?;
         field
-            .lab
+            .cluster
             .fault(format!("{ended} connections of node {node} reset"));
         self.rounds += 1;
         self.connections += ended;

@@ -73,7 +73,7 @@ impl Fault for Kill {
                 Victims::One => field.any_nodes(1),
                 Victims::Leader => {
                     let (leader, shards) = leader_of_some(field).await?;
-                    field.lab.history.record(Event::LeaderDies { shards });
+                    field.cluster.history.record(Event::LeaderDies { shards });
                     vec![leader]
                 }
                 Victims::Minority => field.any_nodes(field.minority()),
@@ -82,14 +82,16 @@ impl Fault for Kill {
             self.processes = self
                 .dead
                 .iter()
-                .filter_map(|k| field.lab.cluster.node(*k).pid())
+                .filter_map(|k| field.cluster.local.node(*k).pid())
                 .collect();
-            field.lab.fault(format!("kill -9 of nodes {:?}", self.dead));
+            field
+                .cluster
+                .fault(format!("kill -9 of nodes {:?}", self.dead));
             if self.victims == Victims::All {
-                field.lab.cluster.kill_all().await?;
+                field.cluster.local.kill_all().await?;
             } else {
                 for k in &self.dead {
-                    field.lab.cluster.node_mut(*k).kill().await?;
+                    field.cluster.local.node_mut(*k).kill().await?;
                 }
             }
             Ok(())
@@ -107,8 +109,8 @@ impl Fault for Kill {
                     state(*process)?.is_none(),
                     "process {process} of node {k} still exists"
                 );
-                let answer = field.lab.cluster.node(*k).get("/healthz").await;
-                ensure!(answer.is_err(), "node {k} still answers");
+                let response = field.cluster.local.node(*k).get("/healthz").await;
+                ensure!(response.is_err(), "node {k} still answers");
             }
             Ok(format!("processes {:?} are gone", self.processes))
         })
@@ -138,8 +140,8 @@ impl Fault for PauseLeader {
     fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
         Box::pin(async move {
             let (leader, _) = field.any_leader().await?;
-            field.lab.fault(format!("SIGSTOP to node {leader}"));
-            field.lab.cluster.node(leader).pause()?;
+            field.cluster.fault(format!("SIGSTOP to node {leader}"));
+            field.cluster.local.node(leader).pause()?;
             self.node = Some(leader);
             Ok(())
         })
@@ -148,7 +150,7 @@ impl Fault for PauseLeader {
     fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
         Box::pin(async move {
             let k = self.node.context("no node is paused")?;
-            let process = field.lab.cluster.node(k).pid().context("no process")?;
+            let process = field.cluster.local.node(k).pid().context("no process")?;
             let stopped = until(EFFECT_LIMIT, "the process is stopped", async || {
                 Ok((state(process)? == Some('T')).then_some(()))
             });
@@ -166,8 +168,8 @@ impl Fault for PauseLeader {
     fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
         Box::pin(async move {
             let k = self.node.take().context("no node is paused")?;
-            field.lab.fault(format!("SIGCONT to node {k}"));
-            field.lab.cluster.node(k).resume()?;
+            field.cluster.fault(format!("SIGCONT to node {k}"));
+            field.cluster.local.node(k).resume()?;
             Ok(())
         })
     }
@@ -179,8 +181,8 @@ async fn leader_of_some(field: &mut Field) -> Result<(u16, Vec<u32>)> {
         let (leader, _) = field.any_leader().await?;
         let mut led = Vec::new();
         for user in distinct_shards(field) {
-            if field.lab.leader_of(&user).await? == leader {
-                led.push(field.lab.shard_of(&user));
+            if field.cluster.leader_of(&user).await? == leader {
+                led.push(field.cluster.shard_of(&user));
             }
         }
         if !led.is_empty() {
@@ -194,7 +196,7 @@ async fn leader_of_some(field: &mut Field) -> Result<(u16, Vec<u32>)> {
 pub(super) fn distinct_shards(field: &Field) -> Vec<String> {
     let mut shards = std::collections::BTreeMap::new();
     for user in &field.users {
-        shards.insert(field.lab.shard_of(user), user.clone());
+        shards.insert(field.cluster.shard_of(user), user.clone());
     }
     shards.into_values().collect()
 }
@@ -211,15 +213,15 @@ impl RollingRestart {
         let Some(k) = self.left.pop() else {
             return Ok(());
         };
-        field.lab.fault(format!("SIGTERM to node {k}"));
-        let node = field.lab.cluster.node_mut(k);
+        field.cluster.fault(format!("SIGTERM to node {k}"));
+        let node = field.cluster.local.node_mut(k);
         let before = node.pid();
         let status = node.terminate(DRAIN_LIMIT).await?;
         if !status.success() {
             bail!("node {k} ended with an error after SIGTERM: {status}");
         }
-        field.lab.restart(k).await?;
-        let after = field.lab.cluster.node(k).pid();
+        field.cluster.restart(k).await?;
+        let after = field.cluster.local.node(k).pid();
         ensure!(before != after, "node {k} was not restarted");
         self.restarted
             .push(format!("node {k} {before:?} -> {after:?}"));

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result};
 
 use super::process::{Kill, Victims};
 use super::{EFFECT_LIMIT, Fault, Field, Step};
-use crate::test_cluster::{Lab, until};
+use crate::test_cluster::{TestCluster, until};
 
 /// Delay of each sync: longer than openraft waits for a vote.
 const DELAY_MS: u64 = 250;
@@ -22,25 +22,25 @@ const SYNCS: &str = "roost_storage_sync_latency_seconds_count";
 ///
 /// # Errors
 /// When the file cannot be written.
-pub fn prepare(lab: &mut Lab) -> Result<()> {
-    tell(lab, 0)?;
-    let file = file(lab);
-    for k in 1..=lab.cluster.nodes().len() as u16 {
-        let env = &mut lab.cluster.node_mut(k).overrides_mut().env;
+pub fn prepare(cluster: &mut TestCluster) -> Result<()> {
+    tell(cluster, 0)?;
+    let file = file(cluster);
+    for k in 1..=cluster.local.nodes().len() as u16 {
+        let env = &mut cluster.local.node_mut(k).overrides_mut().env;
         env.insert("ROOST_FAILPOINT_SYNCS".into(), file.clone().into());
     }
     Ok(())
 }
 
-fn tell(lab: &Lab, delay_ms: u64) -> Result<()> {
+fn tell(cluster: &TestCluster, delay_ms: u64) -> Result<()> {
     // Replace the file atomically, because a node may be reading it.
-    let draft = file(lab).with_extension("draft");
+    let draft = file(cluster).with_extension("draft");
     fs::write(&draft, delay_ms.to_string())?;
-    Ok(fs::rename(draft, file(lab))?)
+    Ok(fs::rename(draft, file(cluster))?)
 }
 
-fn file(lab: &Lab) -> PathBuf {
-    lab.directory().join("sync-delay")
+fn file(cluster: &TestCluster) -> PathBuf {
+    cluster.directory().join("sync-delay")
 }
 
 /// See the module.
@@ -72,9 +72,9 @@ impl Fault for SlowDisks {
     fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
         Box::pin(async move {
             field
-                .lab
+                .cluster
                 .fault(format!("each sync takes {DELAY_MS} ms longer"));
-            tell(&field.lab, DELAY_MS)?;
+            tell(&field.cluster, DELAY_MS)?;
             for k in 1..=field.nodes() {
                 wait_slow(field, k).await?;
             }
@@ -97,8 +97,8 @@ impl Fault for SlowDisks {
 
     fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
         Box::pin(async move {
-            field.lab.fault("syncs are no longer delayed");
-            tell(&field.lab, 0)?;
+            field.cluster.fault("syncs are no longer delayed");
+            tell(&field.cluster, 0)?;
             self.kill.heal(field).await
         })
     }
@@ -107,8 +107,8 @@ impl Fault for SlowDisks {
 /// Waits until the node's own metrics show slow syncs.
 async fn wait_slow(field: &Field, k: u16) -> Result<()> {
     let read = async || -> Result<(f64, f64)> {
-        let seconds = field.lab.metric(k, SECONDS).await?.unwrap_or_default();
-        let syncs = field.lab.metric(k, SYNCS).await?.unwrap_or_default();
+        let seconds = field.cluster.metric(k, SECONDS).await?.unwrap_or_default();
+        let syncs = field.cluster.metric(k, SYNCS).await?.unwrap_or_default();
         Ok((seconds, syncs))
     };
     let (seconds, syncs) = read().await?;

@@ -19,7 +19,7 @@ const AWAY: Duration = Duration::from_secs(24);
 const TRIES_MAX: u32 = 4;
 /// Limit for a snapshot to begin after the node is ready. A ready node is hardly behind.
 const SENT_WITHIN: Duration = Duration::from_secs(3);
-const REFUSED: &str = "roost_raft_refused_snapshots_total";
+const REJECTED: &str = "roost_raft_rejected_snapshots_total";
 const INSTALLED: &str = "roost_raft_installed_snapshots_total";
 
 /// A node that was down until the others had purged the log entries it lacks. It gets damaged snapshots when it comes back.
@@ -49,12 +49,12 @@ impl Snapshots {
     /// Kills the node, waits, and starts it. Returns whether a snapshot was sent to it.
     async fn send_away(&self, field: &mut Field, away: Duration) -> Result<bool> {
         field
-            .lab
+            .cluster
             .fault(format!("node {} is down for {away:?}", self.node));
-        field.lab.cluster.node_mut(self.node).kill().await?;
+        field.cluster.local.node_mut(self.node).kill().await?;
         sleep(away).await;
         field.start(&[self.node])?;
-        field.lab.cluster.wait_ready().await?;
+        field.cluster.local.wait_ready().await?;
         let deadline = Instant::now() + SENT_WITHIN;
         while self.done() == 0 && Instant::now() < deadline {
             sleep(Duration::from_millis(50)).await;
@@ -83,7 +83,7 @@ impl Fault for Snapshots {
     fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
         Box::pin(async move {
             self.node = field.any_node();
-            let harms = Arc::new(Harms::new(self.harm, TIMES, field.lab.key_log()));
+            let harms = Arc::new(Harms::new(self.harm, TIMES, field.cluster.key_log()));
             self.harms = Some(Arc::clone(&harms));
             field.hosts.harm(self.node, harms).await?;
             for times in 1..=TRIES_MAX {
@@ -98,13 +98,13 @@ impl Fault for Snapshots {
     fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
         Box::pin(async move {
             let installed = until(EFFECT_LIMIT, "a snapshot is installed", async || {
-                let installed = field.lab.metric(self.node, INSTALLED).await;
+                let installed = field.cluster.metric(self.node, INSTALLED).await;
                 Ok(installed.ok().flatten().filter(|count| *count > 0.0))
             });
             let installed = installed.await?;
-            let refused = field.lab.metric(self.node, REFUSED).await?;
+            let rejected = field.cluster.metric(self.node, REJECTED).await?;
             ensure!(
-                refused.unwrap_or_default() == 0.0,
+                rejected.unwrap_or_default() == 0.0,
                 "damaged data has reached a replica of node {}",
                 self.node
             );
@@ -118,7 +118,7 @@ impl Fault for Snapshots {
 
     fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
         Box::pin(async move {
-            field.lab.fault("snapshots arrive undamaged");
+            field.cluster.fault("snapshots arrive undamaged");
             field.hosts.heal().await?;
             field.prove_all_whole().await
         })

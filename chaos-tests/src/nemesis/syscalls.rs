@@ -40,7 +40,7 @@ impl Failing {
 
     fn trace(&self, field: &Field) -> PathBuf {
         field
-            .lab
+            .cluster
             .directory()
             .join(format!("failing-calls-{}", self.node))
     }
@@ -59,7 +59,7 @@ impl Failing {
                 strace.args(["-e", &format!("trace={writes}")]);
                 strace.args(["-e", &format!("inject={writes}:error=EIO")]);
                 // Only files: sockets and pipes use the same system calls.
-                for file in files(&field.lab.cluster.node(self.node).data_dir())? {
+                for file in files(&field.cluster.local.node(self.node).data_dir())? {
                     strace.arg("-P").arg(file);
                 }
             }
@@ -85,10 +85,10 @@ impl Fault for Failing {
     fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
         Box::pin(async move {
             self.node = field.any_leader().await?.0;
-            let process = field.lab.cluster.node(self.node).pid();
+            let process = field.cluster.local.node(self.node).pid();
             let process = process.context("no process")?;
             field
-                .lab
+                .cluster
                 .fault(format!("{:?} of node {} fail", self.calls, self.node));
             let strace = self
                 .strace(field, process)?
@@ -104,7 +104,7 @@ impl Fault for Failing {
     fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
         Box::pin(async move {
             let trace = self.trace(field);
-            let node = field.lab.cluster.node_mut(self.node);
+            let node = field.cluster.local.node_mut(self.node);
             let ended = within(
                 EFFECT_LIMIT,
                 "the exit of a node whose system calls fail",

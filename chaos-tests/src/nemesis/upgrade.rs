@@ -72,15 +72,15 @@ impl MixedVersions {
         let Some(action) = self.left.pop_front() else {
             return Ok(());
         };
-        field.lab.fault(format!("{action:?}"));
-        let roost = Cli::new(&field.lab.cluster, field.lab.directory())?;
+        field.cluster.fault(format!("{action:?}"));
+        let roost = Cli::new(&field.cluster.local, field.cluster.directory())?;
         match action {
             Action::Up(k) => self.change(field, k, true).await,
             Action::Down(k) => self.change(field, k, false).await,
             Action::Disturb => disturb(field).await,
             Action::FinishEarly(k) => {
-                let name = field.lab.cluster.node(k).name();
-                for (command, code) in [("finish", cli::REFUSED), ("status", cli::OK)] {
+                let name = field.cluster.local.node(k).name();
+                for (command, code) in [("finish", cli::REJECTED), ("status", cli::OK)] {
                     let output = roost.run(&["upgrade", command]).await?.expect(code)?;
                     let text = output.stdout + &output.stderr;
                     ensure!(text.contains(&format!("upgrade {name},")), "{text}");
@@ -88,24 +88,24 @@ impl MixedVersions {
                 Ok(())
             }
             Action::Finish => {
-                let status = field.lab.admin()?.status().await?;
+                let status = field.cluster.admin()?.status().await?;
                 ensure!(
                     status.active_level == self.level,
                     "the level has risen by itself"
                 );
                 roost.run(&["upgrade", "finish"]).await?.expect(cli::OK)?;
-                let active = field.lab.admin()?.status().await?.active_level;
+                let active = field.cluster.admin()?.status().await?.active_level;
                 ensure!(active == self.level + 1, "the active level is {active}");
                 Ok(())
             }
             Action::DownLate(k) => {
                 restart(field, k, false).await?;
-                let ended = field.lab.cluster.node_mut(k).wait();
+                let ended = field.cluster.local.node_mut(k).wait();
                 within(EFFECT_LIMIT, "the old program ends", ended).await??;
-                let says_why = field.lab.log(k)?.contains("run the newer program");
+                let says_why = field.cluster.log(k)?.contains("run the newer program");
                 ensure!(says_why, "node {k} has ended for another reason");
                 choose(field, k, true);
-                field.lab.restart(k).await
+                field.cluster.restart(k).await
             }
         }
     }
@@ -113,13 +113,13 @@ impl MixedVersions {
     /// Starts a node again with the next program or with this one, and waits until the cluster knows.
     async fn change(&self, field: &mut Field, k: u16, is_next: bool) -> Result<()> {
         restart(field, k, is_next).await?;
-        field.lab.cluster.node_mut(k).wait_ready().await?;
+        field.cluster.local.node_mut(k).wait_ready().await?;
         let (name, level) = (
-            field.lab.cluster.node(k).name(),
+            field.cluster.local.node(k).name(),
             self.level + u32::from(is_next),
         );
         until(EFFECT_LIMIT, "a node announces its program", async || {
-            let nodes = field.lab.admin()?.status().await?.nodes;
+            let nodes = field.cluster.admin()?.status().await?.nodes;
             let is_known = nodes
                 .iter()
                 .any(|node| node.name == name && node.feature_level == level);
@@ -130,7 +130,12 @@ impl MixedVersions {
 }
 
 async fn restart(field: &mut Field, k: u16, is_next: bool) -> Result<()> {
-    let status = field.lab.cluster.node_mut(k).terminate(DRAIN_LIMIT).await?;
+    let status = field
+        .cluster
+        .local
+        .node_mut(k)
+        .terminate(DRAIN_LIMIT)
+        .await?;
     ensure!(
         status.success(),
         "node {k} ended with an error after SIGTERM: {status}"
@@ -141,7 +146,7 @@ async fn restart(field: &mut Field, k: u16, is_next: bool) -> Result<()> {
 
 /// Sets the program for the next start of a node.
 fn choose(field: &mut Field, k: u16, is_next: bool) {
-    let overrides = field.lab.cluster.node_mut(k).overrides_mut();
+    let overrides = field.cluster.local.node_mut(k).overrides_mut();
     overrides.binary = env::var_os("ROOST_NEXT_BIN")
         .filter(|_| is_next)
         .map(Into::into);
@@ -177,7 +182,7 @@ impl Fault for MixedVersions {
         Box::pin(async move {
             let is_first = |k: &u16| {
                 !field
-                    .lab
+                    .cluster
                     .log(*k)
                     .is_ok_and(|log| log.contains("run the newer program"))
             };
@@ -185,7 +190,7 @@ impl Fault for MixedVersions {
                 field.members.iter().all(is_first),
                 "a cluster can be upgraded only once"
             );
-            self.level = field.lab.admin()?.status().await?.active_level;
+            self.level = field.cluster.admin()?.status().await?.active_level;
             self.left = Self::plan(field);
             self.next(field).await
         })
@@ -193,7 +198,7 @@ impl Fault for MixedVersions {
 
     fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
         Box::pin(async move {
-            let nodes = field.lab.admin()?.status().await?.nodes;
+            let nodes = field.cluster.admin()?.status().await?.nodes;
             let levels: Vec<u32> = nodes.iter().map(|node| node.feature_level).collect();
             ensure!(
                 levels.iter().min() < levels.iter().max(),

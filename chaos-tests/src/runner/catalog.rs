@@ -47,8 +47,8 @@ impl Kind {
     #[must_use]
     pub fn promise(&self) -> &'static str {
         match self.name {
-            "wiped" => return "C8, C9: the node has no vote, the other nodes serve",
-            "founding-race" => return "no second cluster is created",
+            "disk-wipe" => return "C8, C9: the node has no vote, the other nodes serve",
+            "bootstrap-race" => return "no second cluster is created",
             "backup-restore" => return "C8, and every message that waited at the cut is restored",
             "kill-half" => return "C8: shards with a majority serve, the other shards wait",
             _ => {}
@@ -115,7 +115,7 @@ pub const KINDS: &[Kind] = &[
         make: || Box::<RollingRestart>::default(),
     },
     Kind {
-        name: "halves",
+        name: "partition-majority",
         about: "a majority and a minority of the nodes cannot reach each other",
         needs: NOTHING,
         make: || Box::new(Partition::new(Shape::Halves)),
@@ -157,13 +157,13 @@ pub const KINDS: &[Kind] = &[
         make: || Box::<Resets>::default(),
     },
     Kind {
-        name: "flood",
+        name: "connection-flood",
         about: "more silent connections to every node than its limit of open files",
         needs: FEW_FILES,
         make: || Box::<Flood>::default(),
     },
     Kind {
-        name: "crowd",
+        name: "group-flood",
         about: "a user floods groups of 400 numbers without accounts",
         needs: NOTHING,
         make: || Box::<Crowd>::default(),
@@ -181,7 +181,7 @@ pub const KINDS: &[Kind] = &[
         make: || Box::new(Loss { percent: 20 }),
     },
     Kind {
-        name: "late",
+        name: "jitter",
         about: "packets to nodes are delayed by 10 to 200 ms and reordered",
         needs: WIDE,
         make: || {
@@ -191,7 +191,7 @@ pub const KINDS: &[Kind] = &[
         },
     },
     Kind {
-        name: "far",
+        name: "latency",
         about: "packets to nodes are delayed by 100 ms: round trips of 200 ms",
         needs: WIDE,
         make: || {
@@ -201,7 +201,7 @@ pub const KINDS: &[Kind] = &[
         },
     },
     Kind {
-        name: "squeeze",
+        name: "bandwidth",
         about: "the bandwidth to each node is 4 Mbit/s",
         needs: NOTHING,
         make: || {
@@ -277,7 +277,7 @@ pub const KINDS: &[Kind] = &[
         make: || Box::<ReadOnly>::default(),
     },
     Kind {
-        name: "wiped",
+        name: "disk-wipe",
         about: "a node starts again on an empty disk",
         needs: NOTHING,
         make: || Box::<Wiped>::default(),
@@ -289,7 +289,7 @@ pub const KINDS: &[Kind] = &[
         make: || Box::new(Damage::dead(Bytes::Log, Wound::Flip)),
     },
     Kind {
-        name: "cut-log",
+        name: "truncated-log",
         about: "the synced write-ahead log of a node truncated to half",
         needs: NOTHING,
         make: || Box::new(Damage::dead(Bytes::Log, Wound::Cut)),
@@ -301,7 +301,7 @@ pub const KINDS: &[Kind] = &[
         make: || Box::new(Damage::running(Bytes::Tables, Wound::Flip)),
     },
     Kind {
-        name: "cut-tables",
+        name: "truncated-tables",
         about: "every table of a running node truncated to half",
         needs: SHORT,
         make: || Box::new(Damage::running(Bytes::Tables, Wound::Cut)),
@@ -313,7 +313,7 @@ pub const KINDS: &[Kind] = &[
         make: || Box::new(Damage::dead(Bytes::Tables, Wound::Flip)),
     },
     Kind {
-        name: "cut-tables-dead",
+        name: "truncated-tables-dead",
         about: "every table of a dead node truncated to half",
         needs: SHORT,
         make: || Box::new(Damage::dead(Bytes::Tables, Wound::Cut)),
@@ -325,7 +325,7 @@ pub const KINDS: &[Kind] = &[
         make: || Box::new(Snapshots::new(Harm::Flip)),
     },
     Kind {
-        name: "cut-snapshot",
+        name: "truncated-snapshot",
         about: "snapshots truncated in transit to a node that was down",
         needs: SHORT,
         make: || Box::new(Snapshots::new(Harm::Cut)),
@@ -391,7 +391,7 @@ pub const KINDS: &[Kind] = &[
         make: || Box::<BackupRestore>::default(),
     },
     Kind {
-        name: "founding-race",
+        name: "bootstrap-race",
         about: "three nodes are killed and started while they create the cluster",
         needs: GROWS,
         make: || Box::<FoundingRace>::default(),
@@ -433,7 +433,7 @@ pub const KINDS: &[Kind] = &[
         make: || Box::new(Growth::of(Change::Unmounted)),
     },
     Kind {
-        name: "recovered",
+        name: "shard-recovery",
         about: "two of a shard's three disks are lost, an administrator recovers the shard, and the messages go on",
         needs: GROWS,
         make: || Box::new(Growth::of(Change::Recovered)),
@@ -445,7 +445,7 @@ pub const KINDS: &[Kind] = &[
         make: || Box::new(Growth::of(Change::ZoneLost)),
     },
     Kind {
-        name: "renamed",
+        name: "address-change",
         about: "a node starts again with another address for other nodes",
         needs: GROWS,
         make: || Box::new(Growth::of(Change::Renamed)),

@@ -269,7 +269,7 @@ pub fn gaps(history: &[Record], shards: u32) -> Vec<Gap> {
                 shard.since_us.get_or_insert(at);
                 shard.open += 1;
             }
-            Event::Accepted { to, .. } | Event::Refused { to, .. } if is_timed(to) => {
+            Event::Accepted { to, .. } | Event::Rejected { to, .. } if is_timed(to) => {
                 let shard = shard_of(to, shards);
                 let state = waiting.entry(shard).or_default();
                 if let Some(since) = state.since_us {
@@ -445,7 +445,7 @@ mod tests {
     #[test]
     fn a_fault_that_mends_itself_lasts_until_the_recovery() {
         let damage = Event::FaultBegins {
-            fault: "damage".to_owned(),
+            fault: "corruption".to_owned(),
             majority: true,
             mends_itself: true,
         };

@@ -25,7 +25,7 @@ const RUNS_MIN: &[(&str, usize)] = &[
     ("isolate-leader", 50),
     ("one-way-out", 10),
     ("one-way-in", 10),
-    ("far", 10),
+    ("latency", 10),
     ("disk-stalls", 10),
 ];
 /// Maximum number of faults in one run, so that an interrupted run loses little.

@@ -40,7 +40,7 @@ use crate::nemesis::bootstrap::FOUNDERS;
 use crate::nemesis::{self, Field};
 use crate::recording_client::Witness;
 use crate::sms_inbox::Phones;
-use crate::test_cluster::{Lab, Servers, Setup, until, within};
+use crate::test_cluster::{Servers, Setup, TestCluster, until, within};
 use crate::workload::{Absent, Circle, Load, Newcomers, Plan, Reader};
 
 /// Minimum of messages accepted while a fault lasts.
@@ -107,7 +107,7 @@ pub async fn run(options: &Options) -> Result<Verdict> {
     } else {
         None
     };
-    let mut lab = Lab::prepare(setup, |config| {
+    let mut cluster = TestCluster::prepare(setup, |config| {
         let config = config.replication_factor(replicas).founders(founders);
         let config = hosts.adapt(config.ready_timeout(RECOVERY_LIMIT));
         let phones = phones.iter_mut();
@@ -117,31 +117,31 @@ pub async fn run(options: &Options) -> Result<Verdict> {
         hosts.share(phones.port()?)?;
     }
     if needs.disks {
-        nemesis::disk::prepare(&lab).await?;
+        nemesis::disk::prepare(&cluster).await?;
     }
     if needs.clocks {
-        (1..=nodes).try_for_each(|k| nemesis::clock::prepare(&mut lab, k))?;
+        (1..=nodes).try_for_each(|k| nemesis::clock::prepare(&mut cluster, k))?;
     }
     if needs.few_files {
-        (1..=nodes).for_each(|k| nemesis::connection_flood::prepare(&mut lab, k));
+        (1..=nodes).for_each(|k| nemesis::connection_flood::prepare(&mut cluster, k));
     }
     if needs.syncs {
-        nemesis::slow_sync::prepare(&mut lab)?;
+        nemesis::slow_sync::prepare(&mut cluster)?;
     }
-    hosts.open(&lab.cluster)?;
+    hosts.open(&cluster.local)?;
     if needs.grows {
-        nemesis::membership::prepare(&mut lab, nodes);
+        nemesis::membership::prepare(&mut cluster, nodes);
         let mut chance = StdRng::seed_from_u64(options.seed);
-        nemesis::bootstrap::race(&mut lab, &mut chance).await?;
+        nemesis::bootstrap::race(&mut cluster, &mut chance).await?;
     } else {
-        lab.cluster.start_all()?;
+        cluster.local.start_all()?;
     }
     for k in 1..=founders {
-        lab.cluster.node_mut(k).wait_ready().await?;
+        cluster.local.node_mut(k).wait_ready().await?;
     }
-    let cast = participants::cast(&lab, nodes, options.seed).await?;
+    let cast = participants::cast(&cluster, nodes, options.seed).await?;
     let mut field = Field {
-        lab,
+        cluster,
         hosts,
         chance: StdRng::seed_from_u64(options.seed),
         users: cast.users(),
@@ -171,7 +171,7 @@ fn settings(needs: Needs) -> String {
         queue_entries(needs)
     );
     if needs.wide {
-        toml += "election_ms = 1500\n";
+        toml += "election_timeout_ms = 1500\n";
     }
     if needs.short {
         toml += "[storage]\nreclaim_ms = 60000\n";
@@ -211,8 +211,8 @@ async fn perform(
         sdk,
         ..
     } = cast;
-    let history = field.lab.history.clone();
-    let servers = field.lab.servers();
+    let history = field.cluster.history.clone();
+    let servers = field.cluster.servers();
     let plan = plan(options);
     let limit = plan.limit;
     let entries_max = queue_entries(options.scenario.needs());
@@ -313,7 +313,7 @@ async fn drain(field: &Field, servers: &Servers, cast: &Cast) -> Result<()> {
         let user = &devices[0].user;
         let what = format!("the queue of {user} is empty");
         let is_empty = async || {
-            if field.lab.queued_entries(user).await? == 0 {
+            if field.cluster.queued_entries(user).await? == 0 {
                 return Ok(Some(()));
             }
             if devices.len() > 1 {
@@ -330,7 +330,7 @@ async fn drain(field: &Field, servers: &Servers, cast: &Cast) -> Result<()> {
 
 /// Receives and acknowledges what has arrived for a device that has every message.
 async fn take_copies(field: &Field, servers: &Servers, device: &Credentials) -> Result<()> {
-    let witness = Witness::listen(&field.lab.history, servers.options(device), None)?;
+    let witness = Witness::listen(&field.cluster.history, servers.options(device), None)?;
     let mut last = None;
     while let Ok(Some(incoming)) = timeout(COPY_PATIENCE, witness.next()).await {
         if matches!(incoming, Incoming::Delivery(_)) {

@@ -1,9 +1,9 @@
 //! Who takes part in a run.
 
 use anyhow::{Context as _, Result, bail};
-use roost_client::{Accounts, Credentials, OwnAccount, Trust};
+use roost_client::{AccountClient, Accounts, Credentials, Trust};
 
-use crate::test_cluster::Lab;
+use crate::test_cluster::TestCluster;
 use crate::workload::{Photographer, Pictures, Sdk, Talkers};
 use crate::xmpp::Account;
 
@@ -34,44 +34,44 @@ impl Cast {
 }
 
 /// Adds these users to the cluster.
-pub(super) async fn cast(lab: &Lab, nodes: u16, seed: u64) -> Result<Cast> {
+pub(super) async fn cast(cluster: &TestCluster, nodes: u16, seed: u64) -> Result<Cast> {
     let mut people = Vec::new();
     for number in 0..USERS {
         let user = format!("+1555{number:04}");
-        people.push(lab.add_device(&user, "phone").await?);
+        people.push(cluster.add_device(&user, "phone").await?);
         if number % 3 == 0 {
-            people.push(lab.add_device(&user, "laptop").await?);
+            people.push(cluster.add_device(&user, "laptop").await?);
         }
     }
     Ok(Cast {
         people,
-        writer: lab.add_device("+15559001", "phone").await?,
-        forgetful: lab.add_device("+15559002", "phone").await?,
-        hoarder: lab.add_device("+15559003", "phone").await?,
-        reader: lab.add_device("+15559004", "phone").await?,
-        talkers: talkers(lab, nodes, seed).await?,
-        friends: friends(lab).await?,
-        pictures: pictures(lab, seed).await?,
-        sdk: Sdk::add(lab, seed).await?,
+        writer: cluster.add_device("+15559001", "phone").await?,
+        forgetful: cluster.add_device("+15559002", "phone").await?,
+        hoarder: cluster.add_device("+15559003", "phone").await?,
+        reader: cluster.add_device("+15559004", "phone").await?,
+        talkers: talkers(cluster, nodes, seed).await?,
+        friends: friends(cluster).await?,
+        pictures: pictures(cluster, seed).await?,
+        sdk: Sdk::add(cluster, seed).await?,
     })
 }
 
 /// A group, its owner's account, its members, and somebody who will come and go.
 pub(super) struct Friends {
     pub(super) group: String,
-    pub(super) owner: OwnAccount,
+    pub(super) owner: AccountClient,
     pub(super) writers: Vec<Credentials>,
     pub(super) guest: Credentials,
 }
 
-async fn friends(lab: &Lab) -> Result<Friends> {
+async fn friends(cluster: &TestCluster) -> Result<Friends> {
     let mut people = Vec::new();
     for number in 1..=4 {
         let user = format!("+1555920{number}");
-        people.push(lab.add_device(&user, "phone").await?);
+        people.push(cluster.add_device(&user, "phone").await?);
     }
     let guest = people.pop().context("four people")?;
-    let accounts = Accounts::new(lab.cluster.client_urls())?.trust(lab.trust());
+    let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
     let owner = accounts.login(&people[0])?;
     let members = people.iter().map(|person| person.user.clone()).collect();
     let group = owner.create_group("Friends", members).await?.group;
@@ -84,10 +84,10 @@ async fn friends(lab: &Lab) -> Result<Friends> {
 }
 
 /// Two users who send files.
-async fn pictures(lab: &Lab, seed: u64) -> Result<Pictures> {
-    let accounts = Accounts::new(lab.cluster.client_urls())?.trust(lab.trust());
+async fn pictures(cluster: &TestCluster, seed: u64) -> Result<Pictures> {
+    let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
     let person = async |user| {
-        let device = lab.add_device(user, "phone").await?;
+        let device = cluster.add_device(user, "phone").await?;
         let account = accounts.login(&device)?;
         anyhow::Ok(Photographer { device, account })
     };
@@ -99,19 +99,19 @@ async fn pictures(lab: &Lab, seed: u64) -> Result<Pictures> {
 }
 
 /// Two users who have only a device with a password.
-async fn talkers(lab: &Lab, nodes: u16, seed: u64) -> Result<Talkers> {
-    let Trust::File(certificate) = lab.trust() else {
+async fn talkers(cluster: &TestCluster, nodes: u16, seed: u64) -> Result<Talkers> {
+    let Trust::File(certificate) = cluster.trust() else {
         bail!("the nodes have no certificate");
     };
-    let accounts = Accounts::new(lab.cluster.client_urls())?.trust(lab.trust());
+    let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
     let mut people = Vec::new();
     for user in ["+15559101", "+15559102"] {
-        let phone = lab.add_device(user, "phone").await?;
+        let phone = cluster.add_device(user, "phone").await?;
         people.push(Account::add(&accounts, &phone).await?);
         accounts.login(&phone)?.remove_device("phone").await?;
     }
     let [sender, receiver] = people.try_into().ok().context("two people")?;
-    let nodes = (1..=nodes).map(|k| lab.cluster.node(k).xmpps_address());
+    let nodes = (1..=nodes).map(|k| cluster.local.node(k).xmpps_address());
     Ok(Talkers {
         nodes: nodes.collect(),
         certificate,

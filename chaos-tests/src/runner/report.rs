@@ -334,7 +334,7 @@ fn concerns(event: &Event, about: About<'_>, devices: &BTreeMap<ClientRun, &Devi
         (
             Event::Sent { client, to, id, .. }
             | Event::Accepted { client, to, id, .. }
-            | Event::Refused { client, to, id, .. }
+            | Event::Rejected { client, to, id, .. }
             | Event::Ticked { client, to, id, .. },
             About::Message(key),
         ) => *id == key.id && *to == key.to && devices.get(client) == Some(&&key.from),

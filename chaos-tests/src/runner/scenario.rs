@@ -41,7 +41,7 @@ impl Scenario {
 const ACCOUNTS: &str = "accounts";
 /// The scenario with every fault for three nodes, and the same without those that need root.
 const SMOKE: &str = "smoke";
-const LAPTOP: &str = "laptop";
+const LAPTOP: &str = "rootless";
 
 /// Scenarios of several faults: name, description, and faults or other sets.
 const SETS: &[(&str, &str, &[&str])] = &[
@@ -51,14 +51,14 @@ const SETS: &[(&str, &str, &[&str])] = &[
         &[
             "processes",
             "partitions",
-            "flood",
-            "crowd",
+            "connection-flood",
+            "group-flood",
             "links",
             "memory",
             "disks",
-            "damage",
+            "corruption",
             "clocks",
-            "rivals",
+            "known-loss-cases",
         ],
     ),
     (
@@ -69,7 +69,7 @@ const SETS: &[(&str, &str, &[&str])] = &[
             "isolate-leader*3",
             "pause-leader",
             "one-way-out",
-            "halves",
+            "partition-majority",
             "rolling-restart",
             "kill-all*2",
         ],
@@ -104,7 +104,7 @@ const SETS: &[(&str, &str, &[&str])] = &[
         "partitions",
         "every shape of partition, and connection resets",
         &[
-            "halves",
+            "partition-majority",
             "isolate-leader",
             "one-way-out",
             "one-way-in",
@@ -116,7 +116,7 @@ const SETS: &[(&str, &str, &[&str])] = &[
     (
         "links",
         "lost packets and low bandwidth",
-        &["loss-light", "loss-heavy", "squeeze"],
+        &["loss-light", "loss-heavy", "bandwidth"],
     ),
     (
         "disks",
@@ -135,27 +135,27 @@ const SETS: &[(&str, &str, &[&str])] = &[
         ],
     ),
     (
-        "damage",
+        "corruption",
         "damaged data: on disks, in transit, or a wiped disk",
         &[
-            "wiped",
+            "disk-wipe",
             "flipped-log",
-            "cut-log",
+            "truncated-log",
             "flipped-tables",
-            "cut-tables",
+            "truncated-tables",
             "flipped-tables-dead",
-            "cut-tables-dead",
+            "truncated-tables-dead",
             "flipped-snapshot",
-            "cut-snapshot",
+            "truncated-snapshot",
         ],
     ),
     (
-        "together",
+        "combined",
         "two and three faults at the same time, drawn from the seed",
         &["pair*3", "triple*3"],
     ),
     (
-        "rivals",
+        "known-loss-cases",
         "experiments in which other servers lose acknowledged messages",
         &["receiver-killed", "link-dead", "all-killed"],
     ),
@@ -165,25 +165,25 @@ const SETS: &[(&str, &str, &[&str])] = &[
         &["clock-minutes", "clock-years", "clock-drift"],
     ),
     (
-        "growth",
+        "membership",
         "3 nodes become 5, 7 and again 3; disks, a zone and addresses are lost",
         &[
-            "founding-race",
+            "bootstrap-race",
             "join",
             "join-lost-disk",
             "zone-lost",
-            "renamed",
+            "address-change",
             "unmounted",
-            "recovered",
+            "shard-recovery",
             "lost-volume",
             "replace",
             "remove*3",
         ],
     ),
     (
-        "wide",
+        "wan",
         "long round trips, with longer Raft times",
-        &["late", "far"],
+        &["jitter", "latency"],
     ),
 ];
 
@@ -256,7 +256,7 @@ mod tests {
         assert!(named("no-such-thing").is_none());
         // The scenarios of every test run, see `cargo xtask test`.
         let daily = named(
-            "smoke+wide+kill-half+kill-minority+pair+triple+backup-restore+mixed-versions+growth",
+            "smoke+wan+kill-half+kill-minority+pair+triple+backup-restore+mixed-versions+membership",
         )
         .map(|daily| daily.faults);
         let daily = daily.unwrap_or_default();

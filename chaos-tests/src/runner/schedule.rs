@@ -72,7 +72,7 @@ async fn strike(options: &Options, field: &mut Field, load: &Load, kind: Kind) -
         // The messages at risk are those accepted before the fault.
         sleep(options.hold).await;
     }
-    let record = |event| field.lab.history.record(event);
+    let record = |event| field.cluster.history.record(event);
     record(Event::FaultBegins {
         fault: kind.name.to_owned(),
         majority: fault.keeps_majority(),
@@ -82,14 +82,14 @@ async fn strike(options: &Options, field: &mut Field, load: &Load, kind: Kind) -
     fault.inject(field).await.context("injecting the fault")?;
     let proof = fault.prove(field).await.context("proving the fault")?;
     say(&format!("  proved: {proof}"));
-    field.lab.history.record(Event::FaultProved { proof });
+    field.cluster.history.record(Event::FaultProved { proof });
     let lasting = if fault.mends_itself() {
         // Waiting after the repair would count time without a fault.
         Ok(())
     } else {
         last(options, field, load, fault.as_mut()).await
     };
-    field.lab.history.record(Event::FaultEnds);
+    field.cluster.history.record(Event::FaultEnds);
     // Heal the fault also after a failure, so that later errors have no second cause.
     fault.heal(field).await.context("healing the fault")?;
     lasting.context("while the fault lasted")?;
@@ -100,7 +100,7 @@ async fn strike(options: &Options, field: &mut Field, load: &Load, kind: Kind) -
         field.wait_whole(),
     )
     .await??;
-    field.lab.history.record(Event::Recovered);
+    field.cluster.history.record(Event::Recovered);
     say(&format!(
         "  healed; the cluster was whole after {} ms",
         start.elapsed().as_millis()

@@ -24,8 +24,8 @@ pub(super) async fn judge(
     mut field: Field,
     failure: Option<anyhow::Error>,
 ) -> Result<Verdict> {
-    field.lab.cluster.kill_all().await?;
-    let history = field.lab.history.records()?;
+    field.cluster.local.kill_all().await?;
+    let history = field.cluster.history.records()?;
     let violations = checker::check(&history);
     let gaps = fault_stats::gaps(&history, SHARDS);
     let rows = fault_stats::rows(&history, &gaps);
@@ -48,9 +48,9 @@ pub(super) async fn judge(
     ));
     if verdict.passed() {
         if options.scenario.needs().disks {
-            nemesis::disk::take_off(&field.lab).await?;
+            nemesis::disk::take_off(&field.cluster).await?;
         }
-        field.lab.forget().await?;
+        field.cluster.forget().await?;
     }
     Ok(verdict)
 }
@@ -92,7 +92,7 @@ fn lifeless(rows: &[Row]) -> Vec<String> {
 /// Checks that the replicas, which compare their states all the time, have found no difference.
 fn diverged(field: &Field) -> Option<String> {
     // A host whose node has never run has no log.
-    let mut logs = (1..=field.nodes()).filter_map(|k| field.lab.log(k).ok());
+    let mut logs = (1..=field.nodes()).filter_map(|k| field.cluster.log(k).ok());
     logs.find_map(|log| {
         let line = log
             .lines()

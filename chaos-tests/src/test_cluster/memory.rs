@@ -4,9 +4,9 @@ use std::fs;
 
 use anyhow::{Context as _, Result};
 
-use super::Lab;
+use super::TestCluster;
 
-impl Lab {
+impl TestCluster {
     /// Current memory of node `k`, in KiB.
     ///
     /// # Errors
@@ -24,11 +24,7 @@ impl Lab {
     }
 
     fn memory(&self, k: u16, line: &str) -> Result<u64> {
-        let pid = self
-            .cluster
-            .node(k)
-            .pid()
-            .context("the node does not run")?;
+        let pid = self.local.node(k).pid().context("the node does not run")?;
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
         let found = status.lines().find_map(|text| text.strip_prefix(line));
         let kib = found.and_then(|rest| rest.split_whitespace().next());

@@ -1,7 +1,7 @@
 //! A cluster under test with everything that a test needs: the binary from `ROOST_BIN`, free ports, a directory, a history,
 //! accounts, and the leaders of shards.
 //!
-//! The directory with node logs, data and history is removed after [`Lab::pass`]. Otherwise it is kept, and its path is
+//! The directory with node logs, data and history is removed after [`TestCluster::pass`]. Otherwise it is kept, and its path is
 //! printed.
 
 mod memory;
@@ -45,9 +45,9 @@ const VIOLATIONS_SHOWN: usize = 20;
 
 /// A cluster under test.
 #[derive(Debug)]
-pub struct Lab {
+pub struct TestCluster {
     /// The nodes.
-    pub cluster: Cluster,
+    pub local: Cluster,
     /// The history.
     pub history: History,
     shards: u32,
@@ -57,16 +57,16 @@ pub struct Lab {
     _turn: Option<File>,
 }
 
-impl Lab {
+impl TestCluster {
     /// Starts a cluster and waits until it is ready.
     ///
     /// # Errors
     /// When there is no binary to test, or a node does not become ready.
     pub async fn start(setup: Setup) -> Result<Self> {
-        let mut lab = Self::prepare(setup, |config| config)?;
-        lab.cluster.start_all()?;
-        lab.cluster.wait_ready().await?;
-        Ok(lab)
+        let mut cluster = Self::prepare(setup, |config| config)?;
+        cluster.local.start_all()?;
+        cluster.local.wait_ready().await?;
+        Ok(cluster)
     }
 
     /// Describes a cluster and lets the caller adapt it. Starts nothing.
@@ -104,7 +104,7 @@ impl Lab {
             }
         }
         Ok(Self {
-            cluster,
+            local: cluster,
             history: History::create(&directory.path().join("history.jsonl"))?,
             shards: setup.shards,
             secrets: Secrets::default(),
@@ -135,7 +135,7 @@ impl Lab {
     /// The nodes, for clients.
     #[must_use]
     pub fn servers(&self) -> Servers {
-        let nodes = self.cluster.nodes().iter();
+        let nodes = self.local.nodes().iter();
         Servers::new(nodes.map(roost_local::Node::client_address), self.trust())
     }
 
@@ -150,14 +150,14 @@ impl Lab {
     /// # Errors
     /// When the cluster has written no token.
     pub fn admin(&self) -> Result<Admin> {
-        let token = self.cluster.admin_token()?;
-        Ok(Admin::new(self.cluster.admin_urls(), &token)?)
+        let token = self.local.admin_token()?;
+        Ok(Admin::new(self.local.admin_urls(), &token)?)
     }
 
     /// Adds a device. The first device of a user also creates the account.
     ///
     /// # Errors
-    /// When the cluster refuses.
+    /// When the cluster rejects.
     pub async fn add_device(&self, user: &str, name: &str) -> Result<Credentials> {
         let key = Credentials::draw_key();
         let added = self
@@ -181,7 +181,7 @@ impl Lab {
     /// Removes a device.
     ///
     /// # Errors
-    /// When the cluster refuses.
+    /// When the cluster rejects.
     pub async fn remove_device(&self, credentials: &Credentials) -> Result<()> {
         let device = device(credentials);
         self.history.record(Event::DeviceRemoved { device });
@@ -242,7 +242,7 @@ impl Lab {
     /// # Errors
     /// When the file cannot be read.
     pub fn log(&self, k: u16) -> Result<String> {
-        let file = self.cluster.node(k).log_file();
+        let file = self.local.node(k).log_file();
         let bytes = fs::read(&file).with_context(|| format!("reading {}", file.display()))?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
@@ -252,7 +252,7 @@ impl Lab {
     /// # Errors
     /// When the node does not answer.
     pub async fn metric(&self, k: u16, name: &str) -> Result<Option<f64>> {
-        let metrics = self.cluster.node(k).get("/metrics").await?.body;
+        let metrics = self.local.node(k).get("/metrics").await?.body;
         let samples = metrics.lines().filter_map(|line| {
             let rest = line.strip_prefix(name)?;
             let own = rest.starts_with([' ', '{']);
@@ -266,8 +266,8 @@ impl Lab {
     /// # Errors
     /// When the cluster has written no token.
     pub fn admin_through(&self, k: u16) -> Result<Admin> {
-        let url = self.cluster.node(k).admin_url();
-        Ok(Admin::new(vec![url], &self.cluster.admin_token()?)?)
+        let url = self.local.node(k).admin_url();
+        Ok(Admin::new(vec![url], &self.local.admin_token()?)?)
     }
 
     /// Sends SIGKILL to node `k`.
@@ -276,7 +276,7 @@ impl Lab {
     /// When it is not running.
     pub async fn kill(&mut self, k: u16) -> Result<()> {
         self.fault(format!("kill -9 node {k}"));
-        self.cluster.node_mut(k).kill().await?;
+        self.local.node_mut(k).kill().await?;
         Ok(())
     }
 
@@ -285,7 +285,7 @@ impl Lab {
     /// # Errors
     /// When it does not become ready.
     pub async fn restart(&mut self, k: u16) -> Result<()> {
-        let node = self.cluster.node_mut(k);
+        let node = self.local.node_mut(k);
         node.start()?;
         node.wait_ready().await?;
         self.fault(format!("node {k} is ready again"));
@@ -324,14 +324,14 @@ impl Lab {
     /// When a node does. The error names the node, and the files are kept.
     async fn check_secrets(&self) -> Result<()> {
         let mut shown = Vec::new();
-        for node in self.cluster.nodes() {
+        for node in self.local.nodes() {
             shown.push(("log", node.number(), self.log(node.number())?));
             // A node that was killed has no metrics.
             if let Ok(metrics) = node.get("/metrics").await {
                 shown.push(("metrics", node.number(), metrics.body));
             }
         }
-        let token = self.cluster.admin_token().ok();
+        let token = self.local.admin_token().ok();
         for (place, k, text) in shown {
             let token = token.as_ref().is_some_and(|token| text.contains(token));
             ensure!(
@@ -357,13 +357,13 @@ impl Lab {
     /// # Errors
     /// When a process cannot be signalled.
     pub async fn forget(mut self) -> Result<()> {
-        self.cluster.kill_all().await?;
+        self.local.kill_all().await?;
         drop(self.directory.take());
         Ok(())
     }
 }
 
-impl Drop for Lab {
+impl Drop for TestCluster {
     fn drop(&mut self) {
         if let Some(directory) = self.directory.take() {
             eprintln!(

@@ -7,12 +7,12 @@ use roost_proto::admin::StatusResponse;
 use tokio::time::{Instant, sleep};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Lab, POLL_INTERVAL, RECOVERY_LIMIT};
+use super::{POLL_INTERVAL, RECOVERY_LIMIT, TestCluster};
 
 /// The id of the shard "meta" in a status.
 const META: u32 = u32::MAX;
 
-impl Lab {
+impl TestCluster {
     /// The shard of a user.
     #[must_use]
     pub fn shard_of(&self, user: &str) -> u32 {
@@ -113,7 +113,7 @@ impl Lab {
     }
 
     fn number_of(&self, name: &str) -> Option<u16> {
-        let nodes = self.cluster.nodes();
+        let nodes = self.local.nodes();
         nodes
             .iter()
             .find(|node| node.name() == name)

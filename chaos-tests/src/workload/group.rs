@@ -10,7 +10,7 @@ use futures::future::{try_join, try_join_all};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use roost_client::wire::accounts::ChangeGroupRequest;
-use roost_client::{AttachOptions, Client, Credentials, Incoming, OwnAccount, SendOptions};
+use roost_client::{AccountClient, AttachOptions, Client, Credentials, Incoming, SendOptions};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -35,7 +35,7 @@ pub struct Circle<'a> {
     /// The nodes.
     pub servers: &'a Servers,
     /// The account of the group's owner, the first writer.
-    pub owner: &'a OwnAccount,
+    pub owner: &'a AccountClient,
     /// The group's address.
     pub group: &'a str,
     /// Who writes, and is always a member.
@@ -113,11 +113,11 @@ impl Circle<'_> {
 
     async fn say(&self, client: &Client, body: &'static [u8]) -> Result<(u64, String)> {
         let sending = client.send(self.group, body, SendOptions::default());
-        let answer = timeout(PATIENCE, async { sending.await?.await }).await;
-        let answer = answer.context("a group has not accepted a message in time")??;
-        let place = answer.place;
-        let place = place.with_context(|| format!("the group refuses: {:?}", answer.error))?;
-        Ok((place.seq, answer.id))
+        let response = timeout(PATIENCE, async { sending.await?.await }).await;
+        let response = response.context("a group has not accepted a message in time")??;
+        let place = response.place;
+        let place = place.with_context(|| format!("the group rejects: {:?}", response.error))?;
+        Ok((place.seq, response.id))
     }
 
     /// Lets the guest come and go. At the end he is a member.

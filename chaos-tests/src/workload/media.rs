@@ -9,7 +9,7 @@ use prost::Message as _;
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngCore as _, SeedableRng as _};
 use roost_client::{
-    AttachOptions, Client, Credentials, Error, Incoming, Kind, OwnAccount, SendOptions, file_of,
+    AccountClient, AttachOptions, Client, Credentials, Error, Incoming, Kind, SendOptions, file_of,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -31,7 +31,7 @@ pub struct Photographer {
     /// The device.
     pub device: Credentials,
     /// Its account.
-    pub account: OwnAccount,
+    pub account: AccountClient,
 }
 
 /// The two people.
@@ -78,13 +78,13 @@ impl Pictures {
             let uploaded = persist(async || self.sender.account.upload(&path, to, |_, _| ()).await);
             let mut file = uploaded.await.context("an upload")?;
             if is_last {
-                file.text = END.to_owned();
+                file.caption = END.to_owned();
             }
             let options = SendOptions::default().kind(Kind::File);
             let sending = client.send(to, file.encode_to_vec(), options);
-            let answer = timeout(PATIENCE, async { sending.await?.await }).await;
-            let answer = answer.context("a message with a file was not accepted in time")??;
-            ensure!(answer.error.is_none(), "refused: {:?}", answer.error);
+            let response = timeout(PATIENCE, async { sending.await?.await }).await;
+            let response = response.context("a message with a file was not accepted in time")??;
+            ensure!(response.error.is_none(), "rejected: {:?}", response.error);
             if is_last {
                 client.close().await;
                 return Ok(sent);
@@ -116,7 +116,7 @@ impl Pictures {
                 let path = persist(download).await;
                 std::fs::remove_file(path.context("an accepted message leads to no file")?)?;
                 saved += 1;
-                is_last = file.text == END;
+                is_last = file.caption == END;
             }
             client.ack(incoming.cursor());
             if is_last {
@@ -128,13 +128,13 @@ impl Pictures {
     }
 }
 
-/// Repeats a transfer that finds no server, or is refused for the moment.
+/// Repeats a transfer that finds no server, or is rejected for the moment.
 async fn persist<T>(mut transfer: impl AsyncFnMut() -> Result<T, Error>) -> Result<T> {
     let since = Instant::now();
     loop {
         let may_pass = |error: &Error| match error {
             Error::Unreachable(_) => true,
-            Error::Refused(refusal) => refusal.retryable,
+            Error::Rejected(rejection) => rejection.retryable,
             _ => false,
         };
         match transfer().await {

@@ -100,44 +100,47 @@ impl Absent<'_> {
     }
 
     async fn fill(&self, writer: &Witness, round: usize) -> Result<usize> {
-        let (mut pending, mut answers) = (FuturesUnordered::new(), Vec::new());
+        let (mut pending, mut responses) = (FuturesUnordered::new(), Vec::new());
         for number in 0..self.entries_max * 5 / 8 + BEYOND {
             let id = format!("full-{round}-{number}");
             let sent = writer.send(&self.hoarder.user, &id, vec![1; 32], None);
             pending.push(writer.answer(sent.await?, self.limit));
             if pending.len() >= PIPELINE {
-                answers.extend(pending.next().await.transpose()?);
+                responses.extend(pending.next().await.transpose()?);
             }
         }
-        answers.extend(pending.try_collect::<Vec<_>>().await?);
-        let accepted = answers.iter().filter(|answer| answer.is_accepted()).count();
-        let refused = answers.iter().filter(|answer| {
-            let error = answer.error.as_ref();
+        responses.extend(pending.try_collect::<Vec<_>>().await?);
+        let accepted = responses
+            .iter()
+            .filter(|response| response.is_accepted())
+            .count();
+        let rejected = responses.iter().filter(|response| {
+            let error = response.error.as_ref();
             error.is_some_and(|error| error.code == Code::SenderQuota)
         });
         let share = self.entries_max / 2..self.entries_max * 5 / 8;
         ensure!(
-            share.contains(&accepted) && accepted + refused.count() == answers.len(),
+            share.contains(&accepted) && accepted + rejected.count() == responses.len(),
             "a queue with a bound of {} entries accepted {accepted} of {} messages from one sender",
             self.entries_max,
-            answers.len()
+            responses.len()
         );
         Ok(accepted)
     }
 
     async fn expire(&self, writer: &Witness, round: usize) -> Result<()> {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for number in 0..EXPIRING {
             let id = format!("expiring-{round}-{number}");
             let ttl = Some(EXPIRING_TTL);
             let sent = writer
                 .send(&self.forgetful.user, &id, vec![2; 32], ttl)
                 .await?;
-            answers.push(writer.answer(sent, self.limit).await?);
+            responses.push(writer.answer(sent, self.limit).await?);
         }
-        for answer in &answers {
+        for response in &responses {
             let told = writer
-                .wait_status(answer, Status::Expired, self.limit)
+                .wait_status(response, Status::Expired, self.limit)
                 .await?;
             ensure!(
                 told.status == Status::Expired,

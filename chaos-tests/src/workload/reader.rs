@@ -49,8 +49,10 @@ impl Reader<'_> {
             number += 1;
             let id = format!("read-{number}");
             let sent = writer.send(&self.reader.user, &id, vec![3; 32], None);
-            let answer = writer.answer(sent.await?, self.limit).await?;
-            let place = answer.place.with_context(|| format!("{id} was refused"))?;
+            let response = writer.answer(sent.await?, self.limit).await?;
+            let place = response
+                .place
+                .with_context(|| format!("{id} was rejected"))?;
             while let Some(incoming) = self.next(&reader).await? {
                 let cursor = incoming.cursor();
                 if matches!(incoming, Incoming::Delivery(_)) && cursor >= place {
@@ -60,7 +62,7 @@ impl Reader<'_> {
                     break;
                 }
             }
-            let told = writer.wait_status(&answer, Status::Read, self.limit);
+            let told = writer.wait_status(&response, Status::Read, self.limit);
             told.await?;
             sleep(PAUSE).await;
         }

@@ -96,7 +96,7 @@ async fn turn(
     };
     let witness = Witness::attach(&stage.history, stage.servers.options(device), attach)?;
     let before = kept.seen.len();
-    // The server refuses an acknowledgement beyond what it has delivered in this session.
+    // The server rejects an acknowledgement beyond what it has delivered in this session.
     let mut handed = cursor;
     let mut patience = FIRST_PATIENCE;
     for _ in 0..quota {

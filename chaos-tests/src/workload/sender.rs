@@ -51,11 +51,11 @@ async fn send_all(stage: &Stage, index: u64, device: &Credentials) -> Result<()>
             plan.messages / plan.clients
         };
         let seed = chance.random();
-        let answers = {
+        let responses = {
             let mut sent = pin!(pipeline(stage, &witness, seed, &friends, client, share));
             loop {
                 tokio::select! {
-                    answers = &mut sent => break answers?,
+                    responses = &mut sent => break responses?,
                     Some(settled) = settling.next() => settled?,
                 }
             }
@@ -63,7 +63,7 @@ async fn send_all(stage: &Stage, index: u64, device: &Credentials) -> Result<()>
         let settles = chance.random_bool(0.5);
         let end = async move {
             if settles {
-                settle(stage, &witness, &answers).await?;
+                settle(stage, &witness, &responses).await?;
             }
             witness.close().await;
             anyhow::Ok(())
@@ -107,7 +107,7 @@ async fn pipeline(
     count: usize,
 ) -> Result<Vec<Answer>> {
     let mut chance = StdRng::seed_from_u64(seed);
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     let mut under_way = FuturesUnordered::new();
     let mut open: BTreeMap<&str, usize> = BTreeMap::new();
     let share = (stage.plan.pipeline / friends.len()).max(1);
@@ -121,9 +121,9 @@ async fn pipeline(
             .collect();
         let may_send = !with_room.is_empty();
         tokio::select! {
-            Some((to, answer)) = under_way.next() => {
+            Some((to, response)) = under_way.next() => {
                 *open.entry(to).or_default() -= 1;
-                answers.extend(kept(stage, answer?)?);
+                responses.extend(kept(stage, response?)?);
             }
             () = sleep_until(next_at), if may_send => {
                 let to = with_room[chance.random_range(0..with_room.len())];
@@ -138,10 +138,10 @@ async fn pipeline(
             }
         }
     }
-    while let Some((_, answer)) = under_way.next().await {
-        answers.extend(kept(stage, answer?)?);
+    while let Some((_, response)) = under_way.next().await {
+        responses.extend(kept(stage, response?)?);
     }
-    Ok(answers)
+    Ok(responses)
 }
 
 /// When to send the next message. Messages that were delayed are not made up for.
@@ -162,33 +162,33 @@ async fn send(
     again: bool,
 ) -> Result<Answer> {
     let pending = witness.send(to, id, body.clone(), None).await?;
-    let answer = witness.answer(pending, stage.left()).await?;
-    if again && answer.is_accepted() {
+    let response = witness.answer(pending, stage.left()).await?;
+    if again && response.is_accepted() {
         let pending = witness.send(to, id, body, None).await?;
         let repeated = witness.answer(pending, stage.left()).await?;
         ensure!(
-            repeated.place == answer.place,
+            repeated.place == response.place,
             "{id} was sent again and got the place {:?} instead of {:?}",
             repeated.place,
-            answer.place
+            response.place
         );
     }
-    Ok(answer)
+    Ok(response)
 }
 
-fn kept(stage: &Stage, answer: Answer) -> Result<Option<Answer>> {
-    if !answer.is_accepted() {
-        bail!("{} was refused: {:?}", answer.id, answer.error);
+fn kept(stage: &Stage, response: Answer) -> Result<Option<Answer>> {
+    if !response.is_accepted() {
+        bail!("{} was rejected: {:?}", response.id, response.error);
     }
-    stage.users[answer.to.as_str()].fetch_add(1, Ordering::SeqCst);
+    stage.users[response.to.as_str()].fetch_add(1, Ordering::SeqCst);
     stage.progress.accepted.fetch_add(1, Ordering::SeqCst);
-    Ok(Some(answer))
+    Ok(Some(response))
 }
 
-async fn settle(stage: &Stage, witness: &Witness, answers: &[Answer]) -> Result<()> {
-    let waits = answers
+async fn settle(stage: &Stage, witness: &Witness, responses: &[Answer]) -> Result<()> {
+    let waits = responses
         .iter()
-        .map(|answer| witness.wait_status(answer, Status::Delivered, stage.left()));
+        .map(|response| witness.wait_status(response, Status::Delivered, stage.left()));
     try_join_all(waits).await?;
     witness.settled();
     Ok(())

@@ -27,11 +27,11 @@ const ROUNDS_MAX: usize = 200;
 /// Number of accounts that are created at the same time.
 const OWNERS: usize = 4;
 
-/// A run with fewer accounts, wrong PINs, linked devices, or refused requests for PINs proves nothing.
+/// A run with fewer accounts, wrong PINs, linked devices, or rejected requests for PINs proves nothing.
 const ACCOUNTS_MIN: usize = 10;
 const WRONG_MIN: usize = 2 * TRIES_MAX;
 const LINKED_MIN: usize = 5;
-const REFUSED_MIN: usize = 2;
+const REJECTED_MIN: usize = 2;
 
 /// People without an account.
 #[derive(Debug)]
@@ -68,7 +68,7 @@ impl Newcomers<'_> {
 
     async fn play_with_phones(&self, stop: &watch::Receiver<bool>) -> Result<()> {
         let owners = (0..OWNERS).map(|_| repeat(stop, async || self.own().await));
-        let (owners, wrong, refused) = futures::try_join!(
+        let (owners, wrong, rejected) = futures::try_join!(
             async { try_join_all(owners).await.context("an account's owner") },
             async {
                 let guesses = repeat(stop, async || self.guess().await);
@@ -85,13 +85,13 @@ impl Newcomers<'_> {
         }
         let texts = self.phones.texts_max();
         ensure!(texts <= TEXTS_MAX, "{texts} text messages to one number");
-        let (wrong, refused) = (wrong.iter().sum(), refused.iter().sum());
+        let (wrong, rejected) = (wrong.iter().sum(), rejected.iter().sum());
         let linked = accounts.iter().filter(|account| account.has_linked());
         check_totals([
             (accounts.len(), ACCOUNTS_MIN, "accounts"),
             (linked.count(), LINKED_MIN, "linked devices"),
             (wrong, WRONG_MIN, "wrong PINs"),
-            (refused, REFUSED_MIN, "refused requests for PINs"),
+            (rejected, REJECTED_MIN, "rejected requests for PINs"),
         ])
     }
 
@@ -111,7 +111,7 @@ impl Newcomers<'_> {
         let Some(request) = self.callers[earlier].request_pin(phone).await else {
             return Ok(None);
         };
-        let request = request.map_err(refused)?;
+        let request = request.map_err(rejected)?;
         let pin = self.phones.pin(phone, earlier).await?;
         Ok(Some((request, pin)))
     }
@@ -151,7 +151,7 @@ impl Newcomers<'_> {
         };
         let key = Credentials::draw_key();
         let registered = self.callers[0].verify_pin(&request, &pin, name, &key);
-        let registered = registered.await?.map_err(refused)?;
+        let registered = registered.await?.map_err(rejected)?;
         Ok(Some(Credentials {
             user: request.user,
             device: registered.device,
@@ -164,7 +164,7 @@ impl Newcomers<'_> {
     /// carried out late and replaced the code.
     async fn link(&self, by: &Credentials) -> Result<Option<Credentials>> {
         let caller = &self.callers[0];
-        let code = caller.create_link_code(by).await?.map_err(refused)?;
+        let code = caller.create_link_code(by).await?.map_err(rejected)?;
         let names = ["laptop", "tablet", "television"];
         let devices = names.map(|name| Credentials {
             device_name: name.to_owned(),
@@ -172,8 +172,8 @@ impl Newcomers<'_> {
             ..by.clone()
         });
         let linking = devices.into_iter().map(|device| async {
-            let answer = caller.link_device(&by.user, &code, &device.device_name, &device.key);
-            let added = answer.await?.ok();
+            let response = caller.link_device(&by.user, &code, &device.device_name, &device.key);
+            let added = response.await?.ok();
             anyhow::Ok(added.map(|added| Credentials {
                 device: added.device,
                 ..device
@@ -197,7 +197,7 @@ impl Newcomers<'_> {
             within(LIMIT, "a linked device's session", session.ready()).await??;
         }
         let removed = self.callers[0].remove_device(by, &device.device_name);
-        removed.await?.map_err(refused)?;
+        removed.await?.map_err(rejected)?;
         for session in &sessions {
             let ended = within(
                 LIMIT,
@@ -214,21 +214,21 @@ impl Newcomers<'_> {
     async fn check(&self, account: &Account) -> Result<()> {
         self.check_devices(&account.device, 1).await?;
         for former in &account.former {
-            let answer = self.callers[0].list_devices(former).await?;
+            let response = self.callers[0].list_devices(former).await?;
             let is_out = matches!(
-                answer,
+                response,
                 Err(Code::Unauthenticated | Code::RegisteredElsewhere)
             );
-            ensure!(is_out, "a former device called the service: {answer:?}");
+            ensure!(is_out, "a former device called the service: {response:?}");
             let client = Client::connect(self.servers.options(former))?;
-            let ready = within(LIMIT, "the refusal of a former device", client.ready()).await?;
+            let ready = within(LIMIT, "the rejection of a former device", client.ready()).await?;
             ensure!(ready.is_err(), "a former device has logged in");
         }
         Ok(())
     }
 
     async fn check_devices(&self, by: &Credentials, wanted: usize) -> Result<()> {
-        let devices = self.callers[0].list_devices(by).await?.map_err(refused)?;
+        let devices = self.callers[0].list_devices(by).await?.map_err(rejected)?;
         let found = devices.len();
         ensure!(found == wanted, "{found} devices instead of {wanted}");
         let caller = devices.iter().find(|device| device.is_caller);
@@ -243,8 +243,8 @@ impl Newcomers<'_> {
         };
         let key = Credentials::draw_key();
         let enter = async |pin: String| {
-            let answer = self.callers[0].verify_pin(&request, &pin, "phone", &key);
-            match answer.await? {
+            let response = self.callers[0].verify_pin(&request, &pin, "phone", &key);
+            match response.await? {
                 Ok(_) => Err(anyhow!("registered without a valid PIN")),
                 Err(code) => Ok(code),
             }
@@ -257,20 +257,23 @@ impl Newcomers<'_> {
         Ok(Some(wrong))
     }
 
-    /// One request from each network, all for the same number. Returns how many were refused.
+    /// One request from each network, all for the same number. Returns how many were rejected.
     async fn crowd(&self) -> Result<Option<usize>> {
         let phone = self.draw_number();
         let requests = self.callers.iter().map(|caller| {
             let ask = async || Ok(caller.request_pin(&phone).await);
             until(LIMIT, "an answer to a request for a PIN", ask)
         });
-        let answers = try_join_all(requests).await?;
-        let refusals: Vec<Code> = answers.into_iter().filter_map(Result::err).collect();
-        let limited = refusals.iter().all(|code| *code == Code::TooManyRequests);
-        ensure!(limited, "requests for a PIN were refused with {refusals:?}");
-        let accepted = self.callers.len() - refusals.len();
+        let responses = try_join_all(requests).await?;
+        let rejections: Vec<Code> = responses.into_iter().filter_map(Result::err).collect();
+        let limited = rejections.iter().all(|code| *code == Code::TooManyRequests);
+        ensure!(
+            limited,
+            "requests for a PIN were rejected with {rejections:?}"
+        );
+        let accepted = self.callers.len() - rejections.len();
         ensure!(accepted <= TEXTS_MAX, "{accepted} requests were accepted");
-        Ok(Some(refusals.len()))
+        Ok(Some(rejections.len()))
     }
 }
 
@@ -312,6 +315,6 @@ fn check_totals(totals: [(usize, usize, &str); 4]) -> Result<()> {
     Ok(())
 }
 
-fn refused(code: Code) -> anyhow::Error {
-    anyhow!("refused with {}", code.as_str_name())
+fn rejected(code: Code) -> anyhow::Error {
+    anyhow!("rejected with {}", code.as_str_name())
 }

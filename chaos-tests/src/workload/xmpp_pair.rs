@@ -127,7 +127,7 @@ impl Talkers {
                         let count: u64 = attribute(&element, "h").context("no count")?.parse()?;
                         sent.acked = sent.acked.max(first + count);
                     } else if element.starts_with("<message") && element.contains("type='error'") {
-                        bail!("refused: {element}");
+                        bail!("rejected: {element}");
                     }
                 }
                 () = sleep_until(next_at), if may_send => {
@@ -190,8 +190,8 @@ impl Talkers {
                 Ok(_) = total.changed() => continue,
             };
             if element.starts_with("<r ") {
-                let answer = format!("<a xmlns='urn:xmpp:sm:3' h='{stanzas}'/>");
-                client.say(&answer).await?;
+                let response = format!("<a xmlns='urn:xmpp:sm:3' h='{stanzas}'/>");
+                client.say(&response).await?;
                 continue;
             }
             stanzas += 1;

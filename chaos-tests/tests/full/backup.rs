@@ -9,7 +9,7 @@ use futures::future::try_join_all;
 use rand::RngCore as _;
 use roost_chaos_tests::backups::Backups;
 use roost_chaos_tests::cli;
-use roost_chaos_tests::test_cluster::{Lab, Setup};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster};
 use roost_client::{Accounts, Client, SendOptions};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep};
@@ -32,8 +32,8 @@ fn random(bytes: usize) -> Vec<u8> {
 }
 
 async fn send(client: &Client, to: &str, bytes: usize) -> Result<()> {
-    let answer = client.send(to, random(bytes), SendOptions::default());
-    ensure!(answer.await?.await?.is_accepted());
+    let response = client.send(to, random(bytes), SendOptions::default());
+    ensure!(response.await?.await?.is_accepted());
     Ok(())
 }
 
@@ -73,38 +73,38 @@ async fn measure<T>(
 /// Goal: a backup of some hundred megabytes, made under load, has all that waited.
 #[tokio::test]
 async fn a_large_backup_is_written_under_load_and_restored() -> Result<()> {
-    let mut lab = Lab::start(Setup::nodes(3).shards(16).toml(NO_LIMITS)).await?;
-    let sender = lab.add_device("+4915199999999", "phone").await?;
+    let mut cluster = TestCluster::start(Setup::nodes(3).shards(16).toml(NO_LIMITS)).await?;
+    let sender = cluster.add_device("+4915199999999", "phone").await?;
     let users: Vec<String> = (0..USERS)
         .map(|number| format!("+491510000{number:04}"))
         .collect();
     for user in &users {
-        lab.add_device(user, "phone").await?;
+        cluster.add_device(user, "phone").await?;
     }
-    let client = Arc::new(Client::connect(lab.anywhere(&sender))?);
+    let client = Arc::new(Client::connect(cluster.anywhere(&sender))?);
     for user in &users {
         try_join_all((0..QUEUED).map(|_| send(&client, user, QUEUED_BYTES))).await?;
     }
-    let account = Accounts::new(lab.cluster.client_urls())?.login(&sender)?;
+    let account = Accounts::new(cluster.local.client_urls())?.login(&sender)?;
     for user in &users[..FILES] {
-        let path = lab.directory().join("film.mp4");
+        let path = cluster.directory().join("film.mp4");
         fs::write(&path, random(FILE_BYTES))?;
         account.upload(&path, user, |_, _| ()).await?;
     }
 
-    let backups = Backups::of(&lab).await?;
+    let backups = Backups::of(&cluster).await?;
     for what in ["first backup", "second backup, without new files"] {
         measure("no backup", &client, &users, sleep(QUIET)).await?;
         let output = measure(what, &client, &users, backups.run(&["backup"], &[])).await??;
         print!("{}", output.expect(cli::OK)?.stdout);
     }
-    lab.cluster.kill_all().await?;
+    cluster.local.kill_all().await?;
 
-    let mut new = Lab::prepare(Setup::nodes(1).shards(16), |config| config)?;
-    let output = backups.restore(new.cluster.node(1), &[]).await?;
+    let mut new = TestCluster::prepare(Setup::nodes(1).shards(16), |config| config)?;
+    let output = backups.restore(new.local.node(1), &[]).await?;
     print!("{}", output.expect(cli::OK)?.stdout);
     new.restart(1).await?;
     ensure!(new.queued_entries(&users[USERS - 1]).await? > QUEUED as u64);
     new.pass().await?;
-    lab.pass().await
+    cluster.pass().await
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
-use roost_chaos_tests::test_cluster::{Lab, Setup, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, within};
 use roost_client::{Accounts, AttachOptions, Client, Incoming, SendOptions};
 use tokio::time::{Instant, sleep};
 
@@ -21,7 +21,7 @@ async fn read(client: &Client, count: usize) -> Result<Vec<u64>> {
         let incoming = incoming.context("the client has ended")?;
         client.ack(incoming.cursor());
         if let Incoming::Delivery(delivery) = incoming {
-            places.push(delivery.envelope.place.context("no place")?.seq);
+            places.push(delivery.envelope.message_ref.context("no place")?.seq);
         }
     }
     Ok(places)
@@ -31,11 +31,11 @@ async fn read(client: &Client, count: usize) -> Result<Vec<u64>> {
 /// of five nodes, two that hold Bob's shard die for a minute. The shards of the group, of Ann and of Carol keep a majority.
 #[tokio::test]
 async fn a_member_is_out_of_reach_for_a_minute() -> Result<()> {
-    let mut lab = Lab::start(Setup::nodes(5).alone()).await?;
-    let holders = lab.holders().await?;
+    let mut cluster = TestCluster::start(Setup::nodes(5).alone()).await?;
+    let holders = cluster.holders().await?;
     let nodes_of = |user: &str| {
         holders
-            .get(&lab.shard_of(user))
+            .get(&cluster.shard_of(user))
             .cloned()
             .unwrap_or_default()
     };
@@ -44,15 +44,15 @@ async fn a_member_is_out_of_reach_for_a_minute() -> Result<()> {
     let stays = |user: &String| nodes_of(user).intersection(&down).count() < 2;
     let mut others = (100..200).map(|n| format!("+15550{n}")).filter(stays);
     let (ann, carol) = (others.next(), others.next());
-    let ann = lab
+    let ann = cluster
         .add_device(&ann.context("no such user")?, "phone")
         .await?;
-    let carol = lab
+    let carol = cluster
         .add_device(&carol.context("no such user")?, "phone")
         .await?;
-    let bob = lab.add_device(bob, "phone").await?;
-    let account = Accounts::new(lab.cluster.client_urls())?
-        .trust(lab.trust())
+    let bob = cluster.add_device(bob, "phone").await?;
+    let account = Accounts::new(cluster.local.client_urls())?
+        .trust(cluster.trust())
         .login(&ann)?;
     let group = loop {
         let members = vec![bob.user.clone(), carol.user.clone()];
@@ -61,32 +61,32 @@ async fn a_member_is_out_of_reach_for_a_minute() -> Result<()> {
             break group;
         }
     };
-    let attached = |person| lab.anywhere(person).attach(AttachOptions::default());
+    let attached = |person| cluster.anywhere(person).attach(AttachOptions::default());
     let (writer, reader) = (
-        Client::connect(lab.anywhere(&ann))?,
+        Client::connect(cluster.anywhere(&ann))?,
         Client::connect(attached(&carol))?,
     );
     let bobs = attached(&bob);
 
     for node in &down {
-        lab.kill(*node).await?;
+        cluster.kill(*node).await?;
     }
     let (since, mut sent) = (Instant::now(), Vec::new());
     while since.elapsed() < DOWN {
         let sending = writer.send(&group, "Is Bob here?", SendOptions::default());
-        let answer = within(LIMIT, "the first tick", sending).await??.await?;
-        sent.push(answer.place.context("refused")?.seq);
+        let response = within(LIMIT, "the first tick", sending).await??.await?;
+        sent.push(response.place.context("rejected")?.seq);
         sleep(PAUSE).await;
     }
     ensure!(read(&reader, sent.len()).await? == sent, "Carol lacks some");
     println!("{} messages while a member was out of reach", sent.len());
     for node in &down {
-        lab.restart(*node).await?;
+        cluster.restart(*node).await?;
     }
     let phone = Client::connect(bobs)?;
     ensure!(read(&phone, sent.len()).await? == sent, "Bob lacks some");
     for client in [writer, reader, phone] {
         client.close().await;
     }
-    lab.pass().await
+    cluster.pass().await
 }

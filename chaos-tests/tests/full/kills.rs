@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
-use roost_chaos_tests::test_cluster::{Lab, Setup, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, within};
 use roost_chaos_tests::workload::{self, Plan};
 use tokio::time::sleep;
 
@@ -18,7 +18,7 @@ const LIMIT: Duration = Duration::from_secs(600);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_contract_holds_under_twenty_kills() -> Result<()> {
     let mut chance = StdRng::seed_from_u64(SEED);
-    let mut lab = Lab::start(Setup::nodes(3).alone()).await?;
+    let mut cluster = TestCluster::start(Setup::nodes(3).alone()).await?;
     let users = ["+15550001", "+15550002", "+15550003", "+15550004"];
     for round in 0..KILLS {
         let mut cast = Vec::new();
@@ -26,7 +26,7 @@ async fn the_contract_holds_under_twenty_kills() -> Result<()> {
             // New devices in each round, because a device can never reuse a message id.
             let user = format!("{user}{round:02}");
             for name in ["phone", "laptop"] {
-                cast.push(lab.add_device(&user, name).await?);
+                cast.push(cluster.add_device(&user, name).await?);
             }
         }
         let plan = Plan {
@@ -36,23 +36,24 @@ async fn the_contract_holds_under_twenty_kills() -> Result<()> {
             clients: 4,
             limit: Duration::from_secs(90),
         };
-        let history = lab.history.clone();
-        let servers = lab.servers();
+        let history = cluster.history.clone();
+        let servers = cluster.servers();
         let load = workload::run(&history, &servers, &cast, plan);
         let victim = chance.random_range(1..=3);
         let after = Duration::from_millis(chance.random_range(0..800));
         let kill = async {
             sleep(after).await;
-            lab.kill(victim).await?;
-            lab.restart(victim).await
+            cluster.kill(victim).await?;
+            cluster.restart(victim).await
         };
         within(LIMIT, "a round", async { futures::try_join!(load, kill) })
             .await?
             .with_context(|| {
                 format!("seed {SEED}, round {round}, kill of node {victim} after {after:?}")
             })?;
-        lab.check()
+        cluster
+            .check()
             .with_context(|| format!("seed {SEED}, round {round}"))?;
     }
-    lab.pass().await
+    cluster.pass().await
 }

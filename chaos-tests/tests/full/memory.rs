@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use futures::future::try_join_all;
 use roost_chaos_tests::cli::Cli;
-use roost_chaos_tests::test_cluster::{Lab, Setup};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster};
 
 const SENDERS: usize = 4;
 const RECIPIENTS_EACH: usize = 5;
@@ -17,8 +17,8 @@ const GROWTH_KIB_MAX: u64 = 100_000_000 / 1024;
 /// twenty queues of 50,000 entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_million_queued_entries_cost_disk_not_memory() -> Result<()> {
-    let lab = Lab::start(Setup::nodes(3).shards(32).alone()).await?;
-    let cli = Cli::new(&lab.cluster, lab.directory())?;
+    let cluster = TestCluster::start(Setup::nodes(3).shards(32).alone()).await?;
+    let cli = Cli::new(&cluster.local, cluster.directory())?;
     let sender = |number| format!("+15551{number:04}");
     let recipient = |number, nth| format!("+15552{number:02}{nth:02}");
     for number in 0..SENDERS {
@@ -29,7 +29,7 @@ async fn a_million_queued_entries_cost_disk_not_memory() -> Result<()> {
     }
     let mut before = Vec::new();
     for k in 1..=3 {
-        let idle = lab.memory_kib(k)?;
+        let idle = cluster.memory_kib(k)?;
         ensure!(idle < IDLE_KIB_MAX, "node {k} has {idle} KiB when idle");
         before.push(idle);
     }
@@ -51,18 +51,19 @@ async fn a_million_queued_entries_cost_disk_not_memory() -> Result<()> {
     try_join_all(all).await?;
     for number in 0..SENDERS {
         for nth in 0..RECIPIENTS_EACH {
-            lab.wait_queued(&recipient(number, nth), ENTRIES as u64)
+            cluster
+                .wait_queued(&recipient(number, nth), ENTRIES as u64)
                 .await?;
         }
     }
 
     for (k, idle) in (1..=3).zip(before) {
-        let highest = lab.highest_memory_kib(k)?;
+        let highest = cluster.highest_memory_kib(k)?;
         let growth = highest.saturating_sub(idle);
         println!("node {k}: {idle} KiB idle, {highest} KiB at most: {growth} KiB more");
         ensure!(growth < GROWTH_KIB_MAX, "node {k} grew by {growth} KiB");
     }
-    lab.pass().await
+    cluster.pass().await
 }
 
 async fn add(cli: &Cli, user: &str) -> Result<()> {

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::cli::{self, Cli};
-use roost_chaos_tests::test_cluster::{Lab, Setup};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster};
 use tokio::process::Command;
 
 /// The fuzzer does not expect that all calls which fit the schema succeed: a schema cannot say how long an encoded id may be.
@@ -29,22 +29,24 @@ assert get_ticks.sync("user:42", "a/1", client=client).status == "accepted"
 /// Goal: a generated client works, and a fuzzer finds no answer that fails or differs from the description.
 #[tokio::test]
 async fn a_fuzzer_and_a_generator_agree_with_the_description() -> Result<()> {
-    let lab = Lab::start(Setup::nodes(1)).await?;
-    let grant = ["account", "token", "shop", "--rights", "send,users,groups"];
-    let granted = Cli::new(&lab.cluster, lab.directory())?.run(&grant).await?;
+    let cluster = TestCluster::start(Setup::nodes(1)).await?;
+    let grant = ["account", "token", "shop", "--scopes", "send,users,groups"];
+    let granted = Cli::new(&cluster.local, cluster.directory())?
+        .run(&grant)
+        .await?;
     let status = Command::new("sh")
         .args(["-ec", SCRIPT])
-        .current_dir(lab.directory())
+        .current_dir(cluster.directory())
         .env(
             "TOOLS",
             Path::new(env!("CARGO_TARGET_TMPDIR")).join("openapi"),
         )
-        .env("API", format!("{}/api/v1", lab.cluster.node(1).web_url()))
+        .env("API", format!("{}/api/v1", cluster.local.node(1).web_url()))
         .env("TOKEN", granted.expect(cli::OK)?.stdout.trim())
         .env("NO_PROXY", "127.0.0.1")
         .kill_on_drop(true)
         .status();
     let status = status.await.context("cannot start sh")?;
     ensure!(status.success(), "{status}; the output above says why");
-    lab.pass().await
+    cluster.pass().await
 }

@@ -12,7 +12,7 @@ use anyhow::{Result, ensure};
 use futures::future::try_join_all;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use roost_chaos_tests::recording_client::{Witness, drained};
-use roost_chaos_tests::test_cluster::{Lab, Setup, until};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, until};
 use roost_client::Credentials;
 use tokio::time::Instant;
 
@@ -40,18 +40,18 @@ const LEADS: &str = " leads ";
 async fn saturated_nodes_keep_their_leaders() -> Result<()> {
     let roomy = "[queue]\nentries_max = 100_000_000\nbytes_max = 60_000_000_000\n";
     let setup = Setup::nodes(3).shards(SHARDS).toml(roomy).alone();
-    let lab = Lab::start(setup).await?;
+    let cluster = TestCluster::start(setup).await?;
     let mut pairs = Vec::new();
     for number in 0..SENDERS {
-        let sender = lab
+        let sender = cluster
             .add_device(&format!("+1555100{number}"), "phone")
             .await?;
-        let receiver = lab
+        let receiver = cluster
             .add_device(&format!("+1555200{number}"), "phone")
             .await?;
         pairs.push((sender, receiver));
     }
-    let admin = lab.admin()?;
+    let admin = cluster.admin()?;
     // The first leaders may be spread evenly by chance. They are still handed over then.
     let newest = Cell::new((0, Instant::now()));
     until(SETTLING, "leaders spread evenly and stay", async || {
@@ -59,7 +59,7 @@ async fn saturated_nodes_keep_their_leaders() -> Result<()> {
         for shard in admin.status().await?.shards {
             *led.entry(shard.leader).or_insert(0) += 1;
         }
-        let begun = leaders_begun(&lab)?;
+        let begun = leaders_begun(&cluster)?;
         if begun != newest.get().0 {
             newest.set((begun, Instant::now()));
         }
@@ -67,24 +67,24 @@ async fn saturated_nodes_keep_their_leaders() -> Result<()> {
         Ok((is_even && newest.get().1.elapsed() >= QUIET).then_some(()))
     })
     .await?;
-    let before = leaders_begun(&lab)?;
-    let loads = pairs.iter().map(|(from, to)| load(&lab, from, to));
+    let before = leaders_begun(&cluster)?;
+    let loads = pairs.iter().map(|(from, to)| load(&cluster, from, to));
     let accepted = try_join_all(loads).await?;
-    let changes = leaders_begun(&lab)? - before;
+    let changes = leaders_begun(&cluster)? - before;
     let total: usize = accepted.iter().sum();
     println!("{changes} changes of leaders, {total} messages accepted in {LOAD:?}");
     for ((_, receiver), accepted) in pairs.iter().zip(accepted) {
-        let listener = Witness::listen(&lab.history, lab.anywhere(receiver), None)?;
+        let listener = Witness::listen(&cluster.history, cluster.anywhere(receiver), None)?;
         listener.receive(accepted, LIMIT).await?;
-        drained(&lab.history, receiver);
+        drained(&cluster.history, receiver);
         listener.close().await;
     }
     ensure!(changes <= CHANGES_MAX, "{changes} changes of leaders");
-    lab.pass().await
+    cluster.pass().await
 }
 
-async fn load(lab: &Lab, from: &Credentials, to: &Credentials) -> Result<usize> {
-    let sender = Witness::connect(&lab.history, lab.anywhere(from))?;
+async fn load(cluster: &TestCluster, from: &Credentials, to: &Credentials) -> Result<usize> {
+    let sender = Witness::connect(&cluster.history, cluster.anywhere(from))?;
     let ends = Instant::now() + LOAD;
     let mut under_way = FuturesUnordered::new();
     let (mut sent, mut accepted) = (0, 0);
@@ -97,19 +97,19 @@ async fn load(lab: &Lab, from: &Credentials, to: &Credentials) -> Result<usize> 
                 .await?;
             under_way.push(sender.answer(pending, LIMIT));
         }
-        let Some(answer) = under_way.next().await else {
+        let Some(response) = under_way.next().await else {
             return Ok(accepted);
         };
-        let answer = answer?;
-        ensure!(answer.is_accepted(), "{answer:?}");
+        let response = response?;
+        ensure!(response.is_accepted(), "{response:?}");
         accepted += 1;
     }
 }
 
-fn leaders_begun(lab: &Lab) -> Result<usize> {
+fn leaders_begun(cluster: &TestCluster) -> Result<usize> {
     let mut begun = 0;
     for k in 1..=3 {
-        begun += lab.log(k)?.matches(LEADS).count();
+        begun += cluster.log(k)?.matches(LEADS).count();
     }
     Ok(begun)
 }

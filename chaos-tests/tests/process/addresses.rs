@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use roost_chaos_tests::cli::{self, Cli};
-use roost_chaos_tests::test_cluster::{Lab, Setup, until};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, until};
 use roost_local::free_base_port;
 use serde_json::Value;
 
@@ -96,18 +96,18 @@ async fn send_and_listen(cli: &Cli, text: &str) -> Result<()> {
 /// it with other ports. The record is updated, and its replicas catch up, which needs connections from their leaders.
 #[tokio::test]
 async fn one_node_moves() -> Result<()> {
-    let mut lab = Lab::start(Setup::nodes(3).shards(4).alone()).await?;
-    let cli = Cli::new(&lab.cluster, lab.directory())?;
-    lab.kill(2).await?;
+    let mut cluster = TestCluster::start(Setup::nodes(3).shards(4).alone()).await?;
+    let cli = Cli::new(&cluster.local, cluster.directory())?;
+    cluster.kill(2).await?;
     let elsewhere = free_base_port(2)? + 2;
-    move_node(&mut lab, elsewhere);
-    lab.cluster.node_mut(2).start()?;
-    let home = |k: u16| lab.cluster.node(k).client_address().port();
+    move_node(&mut cluster, elsewhere);
+    cluster.local.node_mut(2).start()?;
+    let home = |k: u16| cluster.local.node(k).client_address().port();
     let mut ports = [home(1), elsewhere, home(3)];
     ports.sort_unstable();
-    wait_for_ports(&cli.admin_through(lab.cluster.node(1).admin_url()), ports).await?;
+    wait_for_ports(&cli.admin_through(cluster.local.node(1).admin_url()), ports).await?;
     until(LIMIT, "node 2's replicas to follow", async || {
-        let status = status(&cli.admin_through(lab.cluster.node(3).admin_url())).await?;
+        let status = status(&cli.admin_through(cluster.local.node(3).admin_url())).await?;
         let moved = format!("127.0.0.1:{elsewhere}");
         let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
         let id = nodes
@@ -125,33 +125,33 @@ async fn one_node_moves() -> Result<()> {
         Ok((id.is_some() && follow).then_some(()))
     })
     .await?;
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Settings for the moved node: its own new address and the unchanged addresses of the others.
-fn move_node(lab: &mut Lab, client_port: u16) {
+fn move_node(cluster: &mut TestCluster, client_port: u16) {
     let peer = format!("127.0.0.1:{}", client_port + 100);
-    let others = [1, 3].map(|k| lab.cluster.node(k).peer_address());
+    let others = [1, 3].map(|k| cluster.local.node(k).peer_address());
     let toml = format!(
         "[listen]\nclient = \"127.0.0.1:{client_port}\"\npeer = \"{peer}\"\n\
          [cluster]\ninitial_nodes = [\"{}\", \"{peer}\", \"{}\"]\n",
         others[0], others[1]
     );
-    lab.cluster.node_mut(2).overrides_mut().toml = toml;
+    cluster.local.node_mut(2).overrides_mut().toml = toml;
 }
 
 /// Goal: a copied data directory never runs beside its original, because both would vote. Method: copy a stopped node's
 /// directory, start the original again, then start the copy on other ports. The copy ends with an error that says why.
 #[tokio::test]
-async fn a_copied_data_directory_refuses_to_start() -> Result<()> {
-    let mut lab = Lab::start(Setup::nodes(3).shards(4).alone()).await?;
-    lab.kill(2).await?;
-    let copy = lab.directory().join("copy");
-    copy_tree(&lab.cluster.node(2).data_dir(), &copy)?;
-    let config = std::fs::read_to_string(lab.cluster.node(2).config_file())?;
-    lab.restart(2).await?;
+async fn a_copied_data_directory_rejects_to_start() -> Result<()> {
+    let mut cluster = TestCluster::start(Setup::nodes(3).shards(4).alone()).await?;
+    cluster.kill(2).await?;
+    let copy = cluster.directory().join("copy");
+    copy_tree(&cluster.local.node(2).data_dir(), &copy)?;
+    let config = std::fs::read_to_string(cluster.local.node(2).config_file())?;
+    cluster.restart(2).await?;
     let base = free_base_port(1)?;
-    let node = lab.cluster.node(2);
+    let node = cluster.local.node(2);
     let own = node.client_address().port();
     let (from, to) = (node.data_dir(), copy.to_string_lossy().into_owned());
     let mut config = config.replace(&*from.to_string_lossy(), &to);
@@ -159,14 +159,14 @@ async fn a_copied_data_directory_refuses_to_start() -> Result<()> {
         let address = |port| format!("127.0.0.1:{}", port + kind);
         config = config.replace(&address(own), &address(base + 1));
     }
-    let file = lab.directory().join("copy.toml");
+    let file = cluster.directory().join("copy.toml");
     std::fs::write(&file, config)?;
-    let ended = refused(&file).await?;
+    let ended = rejected(&file).await?;
     ensure!(ended.contains("copy of this data directory"), "{ended}");
-    lab.pass().await
+    cluster.pass().await
 }
 
-async fn refused(config: &Path) -> Result<String> {
+async fn rejected(config: &Path) -> Result<String> {
     use roost_chaos_tests::test_cluster::{binary, within};
     let mut node = tokio::process::Command::new(binary()?);
     node.arg("node")

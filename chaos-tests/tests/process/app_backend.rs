@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
-use roost_chaos_tests::test_cluster::{Lab, until, within};
+use roost_chaos_tests::test_cluster::{TestCluster, until, within};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
@@ -68,25 +68,25 @@ fn now_seconds() -> i64 {
 }
 
 /// Calls the HTTP API with the token of a service.
-pub(crate) struct Api<'a>(pub(crate) &'a Lab, pub(crate) String);
+pub(crate) struct Api<'a>(pub(crate) &'a TestCluster, pub(crate) String);
 
 impl Api<'_> {
     /// Makes a call such as `PUT users/42` at node `k`, again after the status 503, and expects this status.
     pub(crate) async fn call(&self, k: u16, call: &str, body: Value, status: u16) -> Result<Value> {
-        let Self(lab, token) = self;
-        let url = lab.cluster.node(k).web_url();
+        let Self(cluster, token) = self;
+        let url = cluster.local.node(k).web_url();
         let address = url.trim_start_matches("http://").parse()?;
         let (line, body) = (call.replace(' ', " /api/v1/"), body.to_string());
         let request = format!(
             "{line} HTTP/1.0\r\nauthorization: Bearer {token}\r\ncontent-length: {}\r\n\r\n{body}",
             body.len()
         );
-        let (got, answer) = until(LIMIT, call, async || {
+        let (got, response) = until(LIMIT, call, async || {
             Ok(Some(exchange(address, &request).await?).filter(|(got, _)| *got != 503))
         })
         .await?;
-        ensure!(got == status, "{call}: {got}, not {status}: {answer}");
-        Ok(serde_json::from_str(&answer)?)
+        ensure!(got == status, "{call}: {got}, not {status}: {response}");
+        Ok(serde_json::from_str(&response)?)
     }
 }
 
@@ -146,9 +146,9 @@ impl Call {
     /// `status` may be followed by headers.
     pub(crate) async fn answer(mut self, status: &str, body: &str) {
         let length = body.len();
-        let answer = format!("HTTP/1.0 {status}\r\ncontent-length: {length}\r\n\r\n{body}");
+        let response = format!("HTTP/1.0 {status}\r\ncontent-length: {length}\r\n\r\n{body}");
         // A node that has gone meanwhile repeats its call.
-        drop(self.stream.write_all(answer.as_bytes()).await);
+        drop(self.stream.write_all(response.as_bytes()).await);
     }
 }
 
@@ -184,10 +184,10 @@ impl Bot {
 
 /// Returns the status and the body of an answer that ends with its connection.
 async fn exchange(address: SocketAddr, request: &str) -> Result<(u16, String)> {
-    let (mut stream, mut answer) = (TcpStream::connect(address).await?, String::new());
+    let (mut stream, mut response) = (TcpStream::connect(address).await?, String::new());
     stream.write_all(request.as_bytes()).await?;
-    within(LIMIT, "an answer", stream.read_to_string(&mut answer)).await??;
-    let (head, body) = answer.split_once("\r\n\r\n").context("no answer")?;
+    within(LIMIT, "an answer", stream.read_to_string(&mut response)).await??;
+    let (head, body) = response.split_once("\r\n\r\n").context("no answer")?;
     let status = head.split(' ').nth(1).context("no status")?;
     Ok((status.parse()?, body.to_owned()))
 }

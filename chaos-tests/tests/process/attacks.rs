@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures::channel::mpsc;
 use futures::future::try_join_all;
 use roost_chaos_tests::recording_client::Witness;
-use roost_chaos_tests::test_cluster::{Certificate, Lab, Servers, Setup, until, within};
+use roost_chaos_tests::test_cluster::{Certificate, Servers, Setup, TestCluster, until, within};
 use roost_proto::peer::peer_client::PeerClient;
 use roost_proto::v1::client_frame::Frame as Say;
 use roost_proto::v1::messaging_client::MessagingClient;
@@ -47,28 +47,28 @@ fn hello(version: [u8; 2]) -> Vec<u8> {
 async fn answer(port: SocketAddr, bytes: &[u8]) -> Result<Vec<u8>> {
     let mut stream = TcpStream::connect(port).await?;
     stream.write_all(bytes).await?;
-    let mut answer = vec![0; 1024];
-    let read = within(LIMIT, "an answer", stream.read(&mut answer)).await??;
-    answer.truncate(read);
-    Ok(answer)
+    let mut response = vec![0; 1024];
+    let read = within(LIMIT, "an answer", stream.read(&mut response)).await??;
+    response.truncate(read);
+    Ok(response)
 }
 
 /// Goal: old versions of TLS, whose encryption can be broken, are not spoken. Method: the first message of such a client, and as
 /// a proof of the message the same with TLS 1.2.
 #[tokio::test]
-async fn old_versions_of_tls_are_refused() -> Result<()> {
-    let lab = Lab::start(Setup::nodes(1).tls()).await?;
-    let node = lab.cluster.node(1);
+async fn old_versions_of_tls_are_rejected() -> Result<()> {
+    let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
+    let node = cluster.local.node(1);
     let (client, peer) = (node.client_address(), node.peer_address());
     for (port, version) in [(client, [3, 1]), (client, [3, 2]), (peer, [3, 3])] {
-        let answer = answer(port, &hello(version)).await?;
-        let is_refused =
-            answer.first() == Some(&ALERT) && answer.ends_with(&[PROTOCOL_VERSION_ALERT]);
-        ensure!(is_refused, "{port}, version {version:?}: {answer:02x?}");
+        let response = answer(port, &hello(version)).await?;
+        let is_rejected =
+            response.first() == Some(&ALERT) && response.ends_with(&[PROTOCOL_VERSION_ALERT]);
+        ensure!(is_rejected, "{port}, version {version:?}: {response:02x?}");
     }
-    let answer = answer(client, &hello([3, 3])).await?;
-    ensure!(answer.first() == Some(&HANDSHAKE), "{answer:02x?}");
-    lab.pass().await
+    let response = answer(client, &hello([3, 3])).await?;
+    ensure!(response.first() == Some(&HANDSHAKE), "{response:02x?}");
+    cluster.pass().await
 }
 
 /// A connection with TLS by OpenSSL. The data in it can be anything.
@@ -113,9 +113,9 @@ impl Tls {
 /// with one that they made themselves, and without TLS.
 #[tokio::test]
 async fn a_stranger_gets_nothing_from_the_port_for_nodes() -> Result<()> {
-    let lab = Lab::start(Setup::nodes(1).tls()).await?;
-    let node = lab.cluster.node(1);
-    let own = lab.directory().join("stranger");
+    let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
+    let node = cluster.local.node(1);
+    let own = cluster.directory().join("stranger");
     std::fs::create_dir(&own)?;
     let own = Certificate::make(&own, 90)?;
     let certificate = ["-cert".as_ref(), own.certificate.as_os_str()];
@@ -130,19 +130,19 @@ async fn a_stranger_gets_nothing_from_the_port_for_nodes() -> Result<()> {
         ensure!(is_answered == expected, "{port} with {options:?}");
     }
     let mut unencrypted = PeerClient::connect(format!("http://{}", node.peer_address())).await?;
-    let refused = unencrypted.traffic(futures::stream::pending()).await;
-    let refused = refused.err().context("a call without TLS was accepted")?;
-    ensure!(refused.message().contains("needs TLS"), "{refused}");
-    lab.pass().await
+    let rejected = unencrypted.traffic(futures::stream::pending()).await;
+    let rejected = rejected.err().context("a call without TLS was accepted")?;
+    ensure!(rejected.message().contains("needs TLS"), "{rejected}");
+    cluster.pass().await
 }
 
 /// Goal: malformed data ends the session or connection that it came over, and no other. Method: a session that shares its
 /// connection with the attacker's session, and connections with HTTP/2 frames that break its rules.
 #[tokio::test]
 async fn malformed_frames_end_no_other_session() -> Result<()> {
-    let lab = Lab::start(Setup::nodes(1).tls()).await?;
-    let ann = lab.add_device(ANN, "phone").await?;
-    let channel = lab.servers().endpoints()?[0].connect().await?;
+    let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let channel = cluster.servers().endpoints()?[0].connect().await?;
     let (say, said) = mpsc::unbounded();
     let say = |frame| {
         let sent = say.unbounded_send(ClientFrame { frame: Some(frame) });
@@ -157,7 +157,7 @@ async fn malformed_frames_end_no_other_session() -> Result<()> {
     let session = MessagingClient::new(channel.clone()).session(said).await?;
     let mut session = session.into_inner();
     let welcome = within(LIMIT, "a welcome", session.message()).await??;
-    let welcome = welcome.and_then(|answer| answer.frame);
+    let welcome = welcome.and_then(|response| response.frame);
     ensure!(matches!(welcome, Some(Frame::Welcome(_))), "{welcome:?}");
 
     for (frame, code) in [
@@ -174,16 +174,16 @@ async fn malformed_frames_end_no_other_session() -> Result<()> {
         &[0, 0, 2, 1, 5, 0, 0, 0, 1, 0xff, 0x70],
         &[0xff; 64],
     ] {
-        let mut stranger = Tls::open(lab.cluster.node(1).client_address(), &[])?;
+        let mut stranger = Tls::open(cluster.local.node(1).client_address(), &[])?;
         stranger.to.write_all(&[PREFACE, frame].concat()).await?;
         stranger.wait_closed().await?;
     }
 
     say(Say::Ping(Ping { nonce: 7 }))?;
     let pong = within(LIMIT, "an answer to a ping", session.message()).await??;
-    let pong = pong.and_then(|answer| answer.frame);
+    let pong = pong.and_then(|response| response.frame);
     ensure!(matches!(pong, Some(Frame::Pong(_))), "{pong:?}");
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Sends the headers of one request without an end. Returns when the port has closed the connection.
@@ -213,13 +213,13 @@ async fn floods_keep_no_user_out() -> Result<()> {
     const FILES: &str = "--nofile=512:512";
     const HALF_OPEN: usize = 400;
     const LOGINS: usize = 5;
-    let mut lab = Lab::prepare(Setup::nodes(1).tls(), |config| config)?;
-    lab.cluster.node_mut(1).overrides_mut().prefix = vec!["prlimit".into(), FILES.into()];
-    lab.cluster.start_all()?;
-    lab.cluster.wait_ready().await?;
-    let ann = lab.add_device(ANN, "phone").await?;
-    lab.add_device(BOB, "phone").await?;
-    let port = lab.cluster.node(1).client_address();
+    let mut cluster = TestCluster::prepare(Setup::nodes(1).tls(), |config| config)?;
+    cluster.local.node_mut(1).overrides_mut().prefix = vec!["prlimit".into(), FILES.into()];
+    cluster.local.start_all()?;
+    cluster.local.wait_ready().await?;
+    let ann = cluster.add_device(ANN, "phone").await?;
+    cluster.add_device(BOB, "phone").await?;
+    let port = cluster.local.node(1).client_address();
     let half_open = (0..HALF_OPEN).map(|_| async {
         let mut stream = TcpStream::connect(port).await?;
         stream.write_all(&hello([3, 3])).await?;
@@ -227,24 +227,26 @@ async fn floods_keep_no_user_out() -> Result<()> {
     });
     let half_open = within(LIMIT, "the flood", try_join_all(half_open)).await??;
     until(LIMIT, "the node closes connections", async || {
-        let closed = lab.metric(1, "roost_node_closed_connections_total").await?;
+        let closed = cluster
+            .metric(1, "roost_node_closed_connections_total")
+            .await?;
         Ok(closed.filter(|closed| *closed > 0.0))
     })
     .await?;
     let logins = async {
         for number in 0..LOGINS {
-            let user = Witness::connect(&lab.history, lab.anywhere(&ann))?;
+            let user = Witness::connect(&cluster.history, cluster.anywhere(&ann))?;
             let id = format!("m-{number}");
             let pending = user.send(BOB, &id, "hello", None).await?;
-            let answer = user.answer(pending, LIMIT).await?;
-            ensure!(answer.is_accepted(), "{answer:?}");
+            let response = user.answer(pending, LIMIT).await?;
+            ensure!(response.is_accepted(), "{response:?}");
             user.close().await;
         }
         Ok(())
     };
     futures::try_join!(logins, flood_with_headers(port))?;
     drop(half_open);
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Passes data until the connection ends, and returns it.
@@ -266,17 +268,17 @@ async fn pass(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin)
 #[tokio::test]
 async fn a_replayed_session_gets_nothing() -> Result<()> {
     const BODY_BYTES: usize = 50_000;
-    let lab = Lab::start(Setup::nodes(1).tls()).await?;
-    let ann = lab.add_device(ANN, "phone").await?;
-    let bob = lab.add_device(BOB, "phone").await?;
-    let sender = Witness::connect(&lab.history, lab.anywhere(&ann))?;
+    let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let bob = cluster.add_device(BOB, "phone").await?;
+    let sender = Witness::connect(&cluster.history, cluster.anywhere(&ann))?;
     let pending = sender.send(BOB, "m-1", vec![7; BODY_BYTES], None).await?;
-    let answer = sender.answer(pending, LIMIT).await?;
-    ensure!(answer.is_accepted(), "{answer:?}");
+    let response = sender.answer(pending, LIMIT).await?;
+    ensure!(response.is_accepted(), "{response:?}");
 
     let tap = TcpListener::bind("127.0.0.1:0").await?;
-    let servers = Servers::new([tap.local_addr()?], lab.trust());
-    let port = lab.cluster.node(1).client_address();
+    let servers = Servers::new([tap.local_addr()?], cluster.trust());
+    let port = cluster.local.node(1).client_address();
     let record = async {
         let (device, _) = tap.accept().await?;
         let (from_device, to_device) = device.into_split();
@@ -287,7 +289,7 @@ async fn a_replayed_session_gets_nothing() -> Result<()> {
         ))
     };
     let receive = async {
-        let listener = Witness::listen(&lab.history, servers.options(&bob), None)?;
+        let listener = Witness::listen(&cluster.history, servers.options(&bob), None)?;
         listener.receive(1, LIMIT).await?;
         listener.close().await;
         Ok(())
@@ -298,10 +300,10 @@ async fn a_replayed_session_gets_nothing() -> Result<()> {
 
     let mut replay = TcpStream::connect(port).await?;
     replay.write_all(&said).await?;
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     // The node may end the connection with a reset.
-    let _ = within(LIMIT, "the end", replay.read_to_end(&mut answer)).await?;
-    ensure!(answer.len() < BODY_BYTES, "{} bytes", answer.len());
-    ensure!(lab.queued_entries(BOB).await? == 1);
-    lab.pass().await
+    let _ = within(LIMIT, "the end", replay.read_to_end(&mut response)).await?;
+    ensure!(response.len() < BODY_BYTES, "{} bytes", response.len());
+    ensure!(cluster.queued_entries(BOB).await? == 1);
+    cluster.pass().await
 }

@@ -8,9 +8,9 @@ use futures::StreamExt as _;
 use roost_chaos_tests::backups::Backups;
 use roost_chaos_tests::cli::{self, Output};
 use roost_chaos_tests::test_cluster;
-use roost_chaos_tests::test_cluster::{Lab, Setup, until, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, until, within};
 use roost_client::{
-    Accounts, AttachOptions, Client, Credentials, Cursor, Error, File, Incoming, OwnAccount,
+    AccountClient, Accounts, AttachOptions, Client, Credentials, Cursor, Error, File, Incoming,
     SendOptions,
 };
 use tokio::io::AsyncWriteExt as _;
@@ -25,18 +25,24 @@ fn setup() -> Setup {
     Setup::nodes(1).shards(2)
 }
 
-pub(crate) fn account(lab: &Lab, device: &Credentials) -> Result<OwnAccount> {
-    Ok(Accounts::new(lab.cluster.client_urls())?.login(device)?)
+pub(crate) fn account(cluster: &TestCluster, device: &Credentials) -> Result<AccountClient> {
+    Ok(Accounts::new(cluster.local.client_urls())?.login(device)?)
 }
 
-pub(crate) async fn upload(lab: &Lab, from: &Credentials, bytes: usize) -> Result<File> {
-    let path = lab.directory().join("film.mp4");
+pub(crate) async fn upload(
+    cluster: &TestCluster,
+    from: &Credentials,
+    bytes: usize,
+) -> Result<File> {
+    let path = cluster.directory().join("film.mp4");
     fs::write(&path, content(bytes))?;
-    Ok(account(lab, from)?.upload(&path, BOB, |_, _| ()).await?)
+    Ok(account(cluster, from)?
+        .upload(&path, BOB, |_, _| ())
+        .await?)
 }
 
-async fn send(lab: &Lab, from: &Credentials, to: &str, text: &str) -> Result<()> {
-    let client = Client::connect(lab.anywhere(from))?;
+async fn send(cluster: &TestCluster, from: &Credentials, to: &str, text: &str) -> Result<()> {
+    let client = Client::connect(cluster.anywhere(from))?;
     let sent = async {
         client
             .send(to, text.to_owned(), SendOptions::default())
@@ -50,7 +56,7 @@ async fn send(lab: &Lab, from: &Credentials, to: &str, text: &str) -> Result<()>
 /// Receives and acknowledges messages up to the one with this text, as a program that has stored
 /// these cursors, newest first. Returns their texts, and the new cursor.
 async fn receive(
-    lab: &Lab,
+    cluster: &TestCluster,
     device: &Credentials,
     stored: &[Cursor],
     last: &str,
@@ -59,7 +65,7 @@ async fn receive(
         cursor: stored.first().copied(),
         ..AttachOptions::default()
     };
-    let mut options = lab.anywhere(device).attach(attach);
+    let mut options = cluster.anywhere(device).attach(attach);
     options.seqs_before_jumps = stored.iter().skip(1).map(|cursor| cursor.seq).collect();
     let client = Client::connect(options)?;
     let (mut entries, mut texts) = (client.entries(), Vec::new());
@@ -78,10 +84,14 @@ async fn receive(
 }
 
 /// Destroys the cluster, and starts its first node from a backup.
-pub(crate) async fn restore(lab: &mut Lab, backups: &Backups, options: &[&str]) -> Result<Output> {
-    lab.cluster.kill_all().await?;
-    for node in lab
-        .cluster
+pub(crate) async fn restore(
+    cluster: &mut TestCluster,
+    backups: &Backups,
+    options: &[&str],
+) -> Result<Output> {
+    cluster.local.kill_all().await?;
+    for node in cluster
+        .local
         .nodes()
         .iter()
         .filter(|node| node.data_dir().exists())
@@ -89,10 +99,10 @@ pub(crate) async fn restore(lab: &mut Lab, backups: &Backups, options: &[&str]) 
         fs::remove_dir_all(node.data_dir())?;
     }
     let output = backups
-        .restore(lab.cluster.node(1), options)
+        .restore(cluster.local.node(1), options)
         .await?
         .expect(cli::OK)?;
-    lab.restart(1).await?;
+    cluster.restart(1).await?;
     Ok(output)
 }
 
@@ -104,22 +114,22 @@ fn objects(backups: &Backups, directory: &str) -> Result<Vec<PathBuf>> {
 /// although it has seen later ones. Method: the same backup is restored twice; the second time, the first one's numbers must not return.
 #[tokio::test]
 async fn a_restored_cluster_has_what_waited_and_gives_no_number_twice() -> Result<()> {
-    let mut lab = Lab::start(setup()).await?;
+    let mut cluster = TestCluster::start(setup()).await?;
     let (ann, bob) = (
-        lab.add_device(ANN, "phone").await?,
-        lab.add_device(BOB, "phone").await?,
+        cluster.add_device(ANN, "phone").await?,
+        cluster.add_device(BOB, "phone").await?,
     );
     let (stolen, carol) = (
-        lab.add_device(ANN, "laptop").await?,
-        lab.add_device(CAROL, "phone").await?,
+        cluster.add_device(ANN, "laptop").await?,
+        cluster.add_device(CAROL, "phone").await?,
     );
-    let file = upload(&lab, &ann, FILE_BYTES).await?;
-    send(&lab, &ann, BOB, "read since").await?;
-    send(&lab, &ann, CAROL, "waits").await?;
-    let backups = Backups::of(&lab).await?;
+    let file = upload(&cluster, &ann, FILE_BYTES).await?;
+    send(&cluster, &ann, BOB, "read since").await?;
+    send(&cluster, &ann, CAROL, "waits").await?;
+    let backups = Backups::of(&cluster).await?;
     backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
     until(LIMIT, "the age of the backup", async || {
-        lab.metric(1, "roost_node_backup_age_seconds").await
+        cluster.metric(1, "roost_node_backup_age_seconds").await
     })
     .await?;
     for object in objects(&backups, "")? {
@@ -131,37 +141,42 @@ async fn a_restored_cluster_has_what_waited_and_gives_no_number_twice() -> Resul
         );
     }
 
-    send(&lab, &ann, BOB, "later").await?;
-    let mut cursors = vec![receive(&lab, &bob, &[], "later").await?.1];
-    lab.admin()?.remove_device(ANN, "laptop").await?;
-    let log = fs::read_to_string(lab.cluster.node(1).data_dir().join("admin.log"))?;
+    send(&cluster, &ann, BOB, "later").await?;
+    let mut cursors = vec![receive(&cluster, &bob, &[], "later").await?.1];
+    cluster.admin()?.remove_device(ANN, "laptop").await?;
+    let log = fs::read_to_string(cluster.local.node(1).data_dir().join("admin.log"))?;
     ensure!(!log.contains(ANN), "a phone number is in the log: {log}");
-    let list = lab.directory().join("list");
+    let list = cluster.directory().join("list");
     fs::write(
         &list,
         format!(r#"{log}{{"command":"block","account":"{BOB}","name":"{CAROL}"}}"#),
     )?;
 
     for new in ["after the first restoration", "after the second"] {
-        let output = restore(&mut lab, &backups, &["--replay", &list.to_string_lossy()]).await?;
+        let output = restore(
+            &mut cluster,
+            &backups,
+            &["--replay", &list.to_string_lossy()],
+        )
+        .await?;
         ensure!(
             output.stdout.contains("lines 11-12: replayed"),
             "{}",
             output.stdout
         );
-        let refused = Client::connect(lab.anywhere(&stolen))?.ready().await;
+        let rejected = Client::connect(cluster.anywhere(&stolen))?.ready().await;
         ensure!(
-            matches!(refused, Err(Error::Unauthenticated(_))),
-            "{refused:?}"
+            matches!(rejected, Err(Error::Unauthenticated(_))),
+            "{rejected:?}"
         );
-        send(&lab, &carol, BOB, "blocked").await?;
-        send(&lab, &ann, BOB, new).await?;
-        let (texts, cursor) = receive(&lab, &bob, &cursors, new).await?;
+        send(&cluster, &carol, BOB, "blocked").await?;
+        send(&cluster, &ann, BOB, new).await?;
+        let (texts, cursor) = receive(&cluster, &bob, &cursors, new).await?;
         cursors.insert(0, cursor);
         ensure!(texts == [new], "{texts:?}");
-        ensure!(receive(&lab, &carol, &[], "waits").await?.0 == ["waits"]);
-        let saved = account(&lab, &bob)?
-            .download(ANN, &file, lab.directory(), |_, _| ())
+        ensure!(receive(&cluster, &carol, &[], "waits").await?.0 == ["waits"]);
+        let saved = account(&cluster, &bob)?
+            .download(ANN, &file, cluster.directory(), |_, _| ())
             .await?;
         ensure!(
             fs::read(saved)? == content(FILE_BYTES),
@@ -170,18 +185,23 @@ async fn a_restored_cluster_has_what_waited_and_gives_no_number_twice() -> Resul
     }
     // The restored cluster goes on with the backups of the old one.
     backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Goal: a flipped bit in any part, or a missing part, is found, and nothing is written from such a backup.
 #[tokio::test]
-async fn a_damaged_or_incomplete_backup_is_refused() -> Result<()> {
-    let lab = Lab::start(setup()).await?;
-    upload(&lab, &lab.add_device(ANN, "phone").await?, FILE_BYTES).await?;
-    let backups = Backups::of(&lab).await?;
+async fn a_damaged_or_incomplete_backup_is_rejected() -> Result<()> {
+    let cluster = TestCluster::start(setup()).await?;
+    upload(
+        &cluster,
+        &cluster.add_device(ANN, "phone").await?,
+        FILE_BYTES,
+    )
+    .await?;
+    let backups = Backups::of(&cluster).await?;
     backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
-    let target = Lab::prepare(setup(), |config| config)?;
-    let node = target.cluster.node(1);
+    let target = TestCluster::prepare(setup(), |config| config)?;
+    let node = target.local.node(1);
     let parts = [objects(&backups, "backups")?, objects(&backups, "files")?].concat();
     ensure!(
         parts.len() == 4,
@@ -200,7 +220,7 @@ async fn a_damaged_or_incomplete_backup_is_refused() -> Result<()> {
             let output = backups
                 .run(&["backup", "verify"], &[])
                 .await?
-                .expect(cli::REFUSED)?;
+                .expect(cli::REJECTED)?;
             let (text, name) = (
                 output.stdout + &output.stderr,
                 part.strip_prefix(&backups.location)?,
@@ -209,7 +229,7 @@ async fn a_damaged_or_incomplete_backup_is_refused() -> Result<()> {
                 text.contains(&*name.to_string_lossy()) || text.contains("no complete backup"),
                 "{text}"
             );
-            backups.restore(node, &[]).await?.expect(cli::REFUSED)?;
+            backups.restore(node, &[]).await?.expect(cli::REJECTED)?;
             ensure!(
                 test_cluster::files(&node.data_dir())?.is_empty(),
                 "something was written"
@@ -237,32 +257,32 @@ async fn a_damaged_or_incomplete_backup_is_refused() -> Result<()> {
         output.stdout
     );
     let output = backups
-        .restore(lab.cluster.node(1), &[])
+        .restore(cluster.local.node(1), &[])
         .await?
-        .expect(cli::REFUSED)?;
+        .expect(cli::REJECTED)?;
     ensure!(output.stderr.contains("is not empty"), "{}", output.stderr);
     target.forget().await?;
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Goal: a file is copied once, and leaves the repository with the last backup that names it. A
 /// cluster that was bootstrapped again, or another key, causes no backup to be deleted.
 #[tokio::test]
 async fn old_backups_are_deleted_only_by_their_own_cluster() -> Result<()> {
-    let mut lab = Lab::start(setup()).await?;
+    let mut cluster = TestCluster::start(setup()).await?;
     let (ann, bob) = (
-        lab.add_device(ANN, "phone").await?,
-        lab.add_device(BOB, "phone").await?,
+        cluster.add_device(ANN, "phone").await?,
+        cluster.add_device(BOB, "phone").await?,
     );
-    let file = upload(&lab, &ann, FILE_BYTES).await?;
-    let backups = Backups::of(&lab).await?;
+    let file = upload(&cluster, &ann, FILE_BYTES).await?;
+    let backups = Backups::of(&cluster).await?;
     let write = async |backups: &Backups| backups.run(&["backup"], &["--keep-last", "2"]).await;
     write(&backups).await?.expect(cli::OK)?;
     let copy = objects(&backups, "files")?.pop().context("no file")?;
     let sealed = fs::read(&copy)?;
     write(&backups).await?.expect(cli::OK)?;
     ensure!(fs::read(&copy)? == sealed, "the file was copied again");
-    account(&lab, &bob)?.release(ANN, &file).await?;
+    account(&cluster, &bob)?.release(ANN, &file).await?;
     for files in [1, 0] {
         write(&backups).await?.expect(cli::OK)?;
         ensure!(objects(&backups, "files")?.len() == files);
@@ -280,16 +300,16 @@ async fn old_backups_are_deleted_only_by_their_own_cluster() -> Result<()> {
     ensure!(kept.lines().count() == 2, "{kept}");
 
     let other_key = Backups {
-        key_file: Backups::of(&lab).await?.key_file,
+        key_file: Backups::of(&cluster).await?.key_file,
         ..backups.clone()
     };
-    write(&other_key).await?.expect(cli::REFUSED)?;
-    lab.kill(1).await?;
-    fs::remove_dir_all(lab.cluster.node(1).data_dir())?;
-    lab.restart(1).await?;
-    write(&backups).await?.expect(cli::REFUSED)?;
+    write(&other_key).await?.expect(cli::REJECTED)?;
+    cluster.kill(1).await?;
+    fs::remove_dir_all(cluster.local.node(1).data_dir())?;
+    cluster.restart(1).await?;
+    write(&backups).await?.expect(cli::REJECTED)?;
     ensure!(list().await? == kept);
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Goal: a copy of the admin token does not get the cluster's secret, which no change of the token
@@ -297,19 +317,19 @@ async fn old_backups_are_deleted_only_by_their_own_cluster() -> Result<()> {
 /// cluster has lost is reported once, and does not fail all later backups.
 #[tokio::test]
 async fn a_backup_needs_the_secret_and_says_what_it_lacks() -> Result<()> {
-    let lab = Lab::start(setup()).await?;
-    let ann = lab.add_device(ANN, "phone").await?;
-    upload(&lab, &ann, FILE_BYTES).await?;
+    let cluster = TestCluster::start(setup()).await?;
+    let ann = cluster.add_device(ANN, "phone").await?;
+    upload(&cluster, &ann, FILE_BYTES).await?;
     let (first, copy) = (
-        Backups::of(&lab).await?,
-        lab.directory().join("copied.token"),
+        Backups::of(&cluster).await?,
+        cluster.directory().join("copied.token"),
     );
-    fs::copy(lab.cluster.node(1).admin_token_file(), &copy)?;
+    fs::copy(cluster.local.node(1).admin_token_file(), &copy)?;
     let thief = Backups {
         cli: first.cli.token(Some(copy)),
         ..first.clone()
     };
-    let output = thief.run(&["backup"], &[]).await?.expect(cli::REFUSED)?;
+    let output = thief.run(&["backup"], &[]).await?.expect(cli::REJECTED)?;
     ensure!(
         output.stderr.contains("cluster.secret"),
         "{}",
@@ -327,8 +347,8 @@ async fn a_backup_needs_the_secret_and_says_what_it_lacks() -> Result<()> {
         .await?
         .expect(cli::OK)?;
 
-    upload(&lab, &ann, FILE_BYTES + 1).await?;
-    for file in test_cluster::files(&lab.cluster.node(1).data_dir().join("media"))? {
+    upload(&cluster, &ann, FILE_BYTES + 1).await?;
+    for file in test_cluster::files(&cluster.local.node(1).data_dir().join("media"))? {
         fs::remove_file(file)?;
     }
     for code in [cli::UNAVAILABLE, cli::OK] {
@@ -342,37 +362,38 @@ async fn a_backup_needs_the_secret_and_says_what_it_lacks() -> Result<()> {
     first
         .run(&["backup", "verify"], &[])
         .await?
-        .expect(cli::REFUSED)?;
-    lab.pass().await
+        .expect(cli::REJECTED)?;
+    cluster.pass().await
 }
 
 /// Every audited change of an account is replayed or reported, by its log position. The erasure of
 /// Ann's first account is only milliseconds older than the backup, and must not hit her second one.
 #[tokio::test]
 async fn a_replay_applies_exactly_the_changes_that_the_backup_lacks() -> Result<()> {
-    let mut lab = Lab::start(setup().toml("[app]\nprivate_hosts = ['127.0.0.1']")).await?;
-    let backups = Backups::of(&lab).await?;
+    let mut cluster =
+        TestCluster::start(setup().toml("[app]\nprivate_hosts = ['127.0.0.1']")).await?;
+    let backups = Backups::of(&cluster).await?;
     let roost = async |words: &[&str]| backups.cli.run(words).await?.expect(cli::OK);
     for service in ["moved", "closed"] {
         roost(&["account", "webhook", service, "http://127.0.0.1:9/old"]).await?;
     }
-    lab.add_device(ANN, "old").await?;
-    lab.admin()?.remove_account(ANN).await?;
-    let ann = lab.add_device(ANN, "phone").await?;
+    cluster.add_device(ANN, "old").await?;
+    cluster.admin()?.remove_account(ANN).await?;
+    let ann = cluster.add_device(ANN, "phone").await?;
     backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
     roost(&["account", "webhook", "moved", "http://127.0.0.1:9/new"]).await?;
     roost(&["account", "webhook", "closed", "--off"]).await?;
     for suspended in [true, false] {
-        lab.admin()?.suspend_account(ANN, suspended).await?;
+        cluster.admin()?.suspend_account(ANN, suspended).await?;
     }
-    lab.add_device(BOB, "phone").await?;
+    cluster.add_device(BOB, "phone").await?;
 
     // The second restore has only the log of the first restored cluster.
     for attention in [&["set-webhook", "add-device"][..], &["set-webhook"]] {
-        let log = lab.directory().join("admin.log");
-        fs::copy(lab.cluster.node(1).data_dir().join("admin.log"), &log)?;
+        let log = cluster.directory().join("admin.log");
+        fs::copy(cluster.local.node(1).data_dir().join("admin.log"), &log)?;
         let options = ["--json", "--replay", &log.to_string_lossy()];
-        let report = restore(&mut lab, &backups, &options)
+        let report = restore(&mut cluster, &backups, &options)
             .await?
             .json()?
             .remove(0);
@@ -383,38 +404,42 @@ async fn a_replay_applies_exactly_the_changes_that_the_backup_lacks() -> Result<
             flagged.map(|line| &line["command"]).eq(attention),
             "{report}"
         );
-        Client::connect(lab.anywhere(&ann))?.ready().await?;
+        Client::connect(cluster.anywhere(&ann))?.ready().await?;
         for service in ["moved", "closed"] {
-            let service = lab.admin()?.change_service(service, None).await?.service;
+            let service = cluster
+                .admin()?
+                .change_service(service, None)
+                .await?
+                .service;
             ensure!(service.is_some_and(|service| service.webhook.is_none()));
         }
     }
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// The operator first restores the wrong backup. The lines that this copies into the new log are
 /// older than the right backup, and must not erase the account that was created after them.
 #[tokio::test]
 async fn a_second_restore_skips_copied_lines_that_its_backup_includes() -> Result<()> {
-    let mut lab = Lab::start(setup()).await?;
-    let backups = Backups::of(&lab).await?;
-    lab.add_device(ANN, "old").await?;
+    let mut cluster = TestCluster::start(setup()).await?;
+    let backups = Backups::of(&cluster).await?;
+    cluster.add_device(ANN, "old").await?;
     backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
-    lab.admin()?.remove_account(ANN).await?;
-    let ann = lab.add_device(ANN, "phone").await?;
+    cluster.admin()?.remove_account(ANN).await?;
+    let ann = cluster.add_device(ANN, "phone").await?;
     backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
-    let real = lab.admin()?.status().await?.cluster_id;
+    let real = cluster.admin()?.status().await?.cluster_id;
     for number in ["1", "2"] {
-        let log = lab.directory().join("admin.log");
-        fs::copy(lab.cluster.node(1).data_dir().join("admin.log"), &log)?;
+        let log = cluster.directory().join("admin.log");
+        fs::copy(cluster.local.node(1).data_dir().join("admin.log"), &log)?;
         restore(
-            &mut lab,
+            &mut cluster,
             &backups,
             &["--backup", number, "--replay", &log.to_string_lossy()],
         )
         .await?;
     }
-    Client::connect(lab.anywhere(&ann))?.ready().await?;
+    Client::connect(cluster.anywhere(&ann))?.ready().await?;
 
     // For all that the repository knows, this cluster is a rehearsal.
     backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
@@ -422,44 +447,45 @@ async fn a_second_restore_skips_copied_lines_that_its_backup_includes() -> Resul
     backups
         .run(&prune, &delete[..2])
         .await?
-        .expect(cli::REFUSED)?;
+        .expect(cli::REJECTED)?;
     backups.run(&prune, &delete).await?.expect(cli::OK)?;
-    lab.pass().await
+    cluster.pass().await
 }
 
 #[tokio::test]
 async fn an_admin_command_fails_without_its_audit_log_while_messages_flow() -> Result<()> {
-    let lab = Lab::start(setup()).await?;
-    let ann = lab.add_device(ANN, "phone").await?;
-    let log = lab.cluster.node(1).data_dir().join("admin.log");
+    let cluster = TestCluster::start(setup()).await?;
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let log = cluster.local.node(1).data_dir().join("admin.log");
     fs::remove_file(&log)?;
     std::os::unix::fs::symlink("/dev/full", &log)?;
-    let error = lab
+    let error = cluster
         .admin()?
         .remove_account(ANN)
         .await
         .err()
         .context("it was carried out")?;
     ensure!(error.to_string().contains("admin.log"), "{error}");
-    send(&lab, &ann, ANN, "the account still exists").await?;
-    lab.pass().await
+    send(&cluster, &ann, ANN, "the account still exists").await?;
+    cluster.pass().await
 }
 
 /// The node that serves the command is down for longer than the attempts for one file take.
 #[tokio::test]
 async fn a_backup_waits_for_its_node_and_reports_no_file_as_missing() -> Result<()> {
-    let mut lab = Lab::start(setup().toml("[raft]\nsnapshot_bytes_per_second = 1048576")).await?;
-    let ann = lab.add_device(ANN, "phone").await?;
-    upload(&lab, &ann, FILE_BYTES).await?;
-    upload(&lab, &ann, 4 << 20).await?;
-    let backups = Backups::of(&lab).await?;
+    let mut cluster =
+        TestCluster::start(setup().toml("[raft]\nsnapshot_bytes_per_second = 1048576")).await?;
+    let ann = cluster.add_device(ANN, "phone").await?;
+    upload(&cluster, &ann, FILE_BYTES).await?;
+    upload(&cluster, &ann, 4 << 20).await?;
+    let backups = Backups::of(&cluster).await?;
     let crash = async {
         let has_a_file = async || Ok(objects(&backups, "files")?.pop());
         until(LIMIT, "the first file is copied", has_a_file).await?;
-        lab.kill(1).await?;
+        cluster.kill(1).await?;
         // This is the length of the outage that the command must survive, not a wait for an event.
         tokio::time::sleep(std::time::Duration::from_secs(15)).await;
-        lab.restart(1).await
+        cluster.restart(1).await
     };
     let ((), output) = futures::try_join!(crash, backups.run(&["backup"], &["--json"]))?;
     let output = output.expect(cli::OK)?;
@@ -476,7 +502,7 @@ async fn a_backup_waits_for_its_node_and_reports_no_file_as_missing() -> Result<
         "{}",
         output.stdout
     );
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Goal: backups work with a bucket, and a restored cluster has its own copy of each file that was
@@ -487,22 +513,22 @@ async fn a_backup_in_a_bucket_restores_the_files_of_a_bucket() -> Result<()> {
     const BYTES: usize = 6 << 20;
     let bucket = Bucket::start().await?;
     let settings = "[storage]\nreclaim_ms = 60000\n[media]\nbucket = 's3://pictures/roost'";
-    let mut lab = Lab::prepare(setup().toml(settings), |config| config)?;
-    bucket.open_to(&mut lab);
-    lab.restart(1).await?;
+    let mut test_cluster = TestCluster::prepare(setup().toml(settings), |config| config)?;
+    bucket.open_to(&mut test_cluster);
+    test_cluster.restart(1).await?;
     let (ann, bob) = (
-        lab.add_device(ANN, "phone").await?,
-        lab.add_device(BOB, "phone").await?,
+        test_cluster.add_device(ANN, "phone").await?,
+        test_cluster.add_device(BOB, "phone").await?,
     );
-    let file = upload(&lab, &ann, BYTES).await?;
+    let file = upload(&test_cluster, &ann, BYTES).await?;
     until(LIMIT, "the file is only in the bucket", async || {
-        Ok((copies(&lab, &[1])? == 0).then_some(()))
+        Ok((copies(&test_cluster, &[1])? == 0).then_some(()))
     })
     .await?;
-    let mut backups = Backups::of(&lab).await?;
+    let mut backups = Backups::of(&test_cluster).await?;
     backups.cli = backups.cli.env(bucket.env());
     "s3://pictures/backups".clone_into(&mut backups.location);
-    backups.run(&["backup"], &[]).await?.expect(cli::REFUSED)?;
+    backups.run(&["backup"], &[]).await?.expect(cli::REJECTED)?;
     backups
         .run(&["backup", "init"], &[])
         .await?
@@ -513,9 +539,9 @@ async fn a_backup_in_a_bucket_restores_the_files_of_a_bucket() -> Result<()> {
             .await?
             .expect(cli::OK)?;
     }
-    let old = lab.admin()?.status().await?.cluster_id;
-    restore(&mut lab, &backups, &[]).await?;
-    let new = lab.admin()?.status().await?.cluster_id;
+    let old = test_cluster.admin()?.status().await?.cluster_id;
+    restore(&mut test_cluster, &backups, &[]).await?;
+    let new = test_cluster.admin()?.status().await?.cluster_id;
     let delete = async |cluster: &str, options: &[&str]| {
         let words = [
             "bucket",
@@ -527,18 +553,18 @@ async fn a_backup_in_a_bucket_restores_the_files_of_a_bucket() -> Result<()> {
         backups.cli.run(&[&words, options].concat()).await
     };
     for running in [&old, &new] {
-        delete(running, &[]).await?.expect(cli::REFUSED)?;
+        delete(running, &[]).await?.expect(cli::REJECTED)?;
     }
     bucket.delete_heartbeat(&old).await?;
     delete(&old, &["--dry-run"]).await?.expect(cli::OK)?;
     ensure!(bucket.files().await? == 2, "each cluster has its own copy");
     delete(&old, &[]).await?.expect(cli::OK)?;
     ensure!(bucket.files().await? == 1, "the old cluster's copy is left");
-    let saved = account(&lab, &bob)?
-        .download(ANN, &file, lab.directory(), |_, _| ())
+    let saved = account(&test_cluster, &bob)?
+        .download(ANN, &file, test_cluster.directory(), |_, _| ())
         .await?;
     ensure!(fs::read(saved)? == content(BYTES), "the file has changed");
-    lab.pass().await
+    test_cluster.pass().await
 }
 
 /// Goal: backups of earlier versions stay readable.
@@ -546,35 +572,35 @@ async fn a_backup_in_a_bucket_restores_the_files_of_a_bucket() -> Result<()> {
 async fn the_recorded_backup_is_restored() -> Result<()> {
     let recorded =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/server/tests/golden/backup-1");
-    let mut lab = Lab::prepare(setup(), |config| config)?;
+    let mut cluster = TestCluster::prepare(setup(), |config| config)?;
     let backups = Backups {
         location: recorded.display().to_string(),
         key_file: recorded.join("sample.key"),
-        ..Backups::of(&lab).await?
+        ..Backups::of(&cluster).await?
     };
-    let output = restore(&mut lab, &backups, &[]).await?;
+    let output = restore(&mut cluster, &backups, &[]).await?;
     ensure!(
         output.stdout.contains("1 files") && output.stdout.contains("2 accounts"),
         "{}",
         output.stdout
     );
-    lab.queued_entries(BOB).await?;
-    lab.pass().await
+    cluster.queued_entries(BOB).await?;
+    cluster.pass().await
 }
 
 /// Goal: between two devices of the SDK, a restoration loses nothing and shows nothing twice. The program has the steps and the checks.
 #[tokio::test]
 async fn the_sdk_sends_again_what_the_backup_lacks() -> Result<()> {
     const PROGRAM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../web/tests/restore.mjs");
-    let mut lab = Lab::start(setup()).await?;
-    let mut words = vec![lab.directory().display().to_string()];
+    let mut cluster = TestCluster::start(setup()).await?;
+    let mut words = vec![cluster.directory().display().to_string()];
     for user in [ANN, BOB] {
-        let code = account(&lab, &lab.add_device(user, "phone").await?)?
+        let code = account(&cluster, &cluster.add_device(user, "phone").await?)?
             .create_link_code()
             .await?;
         words.extend([user.to_owned(), code.code]);
     }
-    words.push(lab.cluster.node(1).web_url());
+    words.push(cluster.local.node(1).web_url());
     let step = async |step: &str| {
         let mut node = Command::new("node");
         node.args(["--no-warnings", PROGRAM]).args(&words);
@@ -592,10 +618,10 @@ async fn the_sdk_sends_again_what_the_backup_lacks() -> Result<()> {
         Ok(())
     };
     step("before").await?;
-    let backups = Backups::of(&lab).await?;
+    let backups = Backups::of(&cluster).await?;
     backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
     step("after").await?;
-    restore(&mut lab, &backups, &[]).await?;
+    restore(&mut cluster, &backups, &[]).await?;
     step("restored").await?;
-    lab.pass().await
+    cluster.pass().await
 }

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::cli::{self, Cli};
 use roost_chaos_tests::nemesis::clock::{self, Wrong};
 use roost_chaos_tests::recording_client::{Witness, drained};
-use roost_chaos_tests::test_cluster::{Lab, Setup, until};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, until};
 
 use crate::file_search::random_bodies;
 use crate::{ANN, BOB, CAROL, LIMIT};
@@ -27,24 +27,26 @@ const SLACK_S: i64 = 600;
 /// a majority. Every message is delivered, some through the node with the wrong clock.
 #[tokio::test]
 async fn a_clock_ten_years_ahead_expires_nothing() -> Result<()> {
-    let mut lab = Lab::start(Setup::nodes(3).shards(4).alone()).await?;
-    let ann = lab.add_device(ANN, "phone").await?;
+    let mut cluster = TestCluster::start(Setup::nodes(3).shards(4).alone()).await?;
+    let ann = cluster.add_device(ANN, "phone").await?;
     let offline = [
-        lab.add_device(BOB, "phone").await?,
-        lab.add_device(CAROL, "phone").await?,
+        cluster.add_device(BOB, "phone").await?,
+        cluster.add_device(CAROL, "phone").await?,
     ];
     let bodies = random_bodies(MESSAGES, 100);
-    let right = Witness::connect(&lab.history, lab.through(1, &ann))?;
+    let right = Witness::connect(&cluster.history, cluster.through(1, &ann))?;
     for to in [BOB, CAROL] {
         right.send_all(to, "before", &bodies, LIMIT).await?;
     }
 
-    lab.kill(WRONG).await?;
-    clock::prepare(&mut lab, WRONG)?;
-    TEN_YEARS.tell(&lab, WRONG)?;
-    lab.restart(WRONG).await?;
+    cluster.kill(WRONG).await?;
+    clock::prepare(&mut cluster, WRONG)?;
+    TEN_YEARS.tell(&cluster, WRONG)?;
+    cluster.restart(WRONG).await?;
     let ahead = until(LIMIT, "the node's clock is measured", async || {
-        let offset = lab.metric(WRONG, "roost_node_clock_offset_seconds").await?;
+        let offset = cluster
+            .metric(WRONG, "roost_node_clock_offset_seconds")
+            .await?;
         Ok(offset.filter(|offset| *offset > 0.0))
     });
     println!(
@@ -52,14 +54,14 @@ async fn a_clock_ten_years_ahead_expires_nothing() -> Result<()> {
         ahead.await?
     );
 
-    let wrong = Witness::connect(&lab.history, lab.through(WRONG, &ann))?;
+    let wrong = Witness::connect(&cluster.history, cluster.through(WRONG, &ann))?;
     for to in [BOB, CAROL] {
         wrong.send_all(to, "through-wrong", &bodies, LIMIT).await?;
         right.send_all(to, "through-right", &bodies, LIMIT).await?;
     }
     until(LIMIT, "the node leads nothing", async || {
-        let status = lab.admin_through(1)?.status().await?;
-        let name = lab.cluster.node(WRONG).name();
+        let status = cluster.admin_through(1)?.status().await?;
+        let name = cluster.local.node(WRONG).name();
         let node = status.nodes.iter().find(|node| node.name == name);
         let node = node.context("the status does not contain the node")?;
         let mut leaders = status.shards.iter().map(|shard| &shard.leader);
@@ -68,20 +70,20 @@ async fn a_clock_ten_years_ahead_expires_nothing() -> Result<()> {
     })
     .await?;
 
-    lab.kill(1).await?;
-    let last = Witness::connect(&lab.history, lab.through(WRONG, &ann))?;
+    cluster.kill(1).await?;
+    let last = Witness::connect(&cluster.history, cluster.through(WRONG, &ann))?;
     for to in [BOB, CAROL] {
         last.send_all(to, "last", &bodies, LIMIT).await?;
     }
     for (device, k) in offline.iter().zip([2, WRONG]) {
-        let listener = Witness::listen(&lab.history, lab.through(k, device), None)?;
+        let listener = Witness::listen(&cluster.history, cluster.through(k, device), None)?;
         let deliveries = listener.receive(4 * MESSAGES, LIMIT).await?;
         listener
             .ack(deliveries[4 * MESSAGES - 1].cursor(), LIMIT)
             .await?;
-        drained(&lab.history, device);
+        drained(&cluster.history, device);
     }
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Goal: when the clocks of all nodes were an hour ahead, messages have the right date as soon as the clocks are right
@@ -89,45 +91,47 @@ async fn a_clock_ten_years_ahead_expires_nothing() -> Result<()> {
 /// its own time is ahead. Method: a user sends notes to itself and checks their dates.
 #[tokio::test]
 async fn clocks_that_were_an_hour_ahead_are_right_for_clients_at_once() -> Result<()> {
-    let mut lab = Lab::prepare(Setup::nodes(3).shards(4).alone(), |config| config)?;
-    (1..=3).try_for_each(|k| clock::prepare(&mut lab, k))?;
-    lab.cluster.start_all()?;
-    lab.cluster.wait_ready().await?;
-    let ann = lab.add_device(ANN, "phone").await?;
-    let set_clocks = |lab: &Lab, ahead| {
+    let mut cluster = TestCluster::prepare(Setup::nodes(3).shards(4).alone(), |config| config)?;
+    (1..=3).try_for_each(|k| clock::prepare(&mut cluster, k))?;
+    cluster.local.start_all()?;
+    cluster.local.wait_ready().await?;
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let set_clocks = |cluster: &TestCluster, ahead| {
         let wrong = Wrong { ahead, gains_ms: 0 };
-        (1..=3).try_for_each(|k| wrong.tell(lab, k))
+        (1..=3).try_for_each(|k| wrong.tell(cluster, k))
     };
-    set_clocks(&lab, HOUR_S)?;
+    set_clocks(&cluster, HOUR_S)?;
     let client = until(LIMIT, "a client is told the wrong time", async || {
-        let client = Witness::listen(&lab.history, lab.anywhere(&ann), None)?;
+        let client = Witness::listen(&cluster.history, cluster.anywhere(&ann), None)?;
         let wrong = dated_ahead_s(&client).await? >= HOUR_S - SLACK_S;
         Ok(wrong.then_some(client))
     })
     .await?;
-    set_clocks(&lab, 0)?;
+    set_clocks(&cluster, 0)?;
     until_dated_right(&client).await?;
 
     let ahead = until(LIMIT, "the shard's time in the metrics", async || {
-        let leader = lab.leader_of(ANN).await?;
-        let ahead = lab.metric(leader, "roost_shard_time_ahead_seconds").await?;
+        let leader = cluster.leader_of(ANN).await?;
+        let ahead = cluster
+            .metric(leader, "roost_shard_time_ahead_seconds")
+            .await?;
         Ok(ahead.filter(|ahead| *ahead > 0.0))
     });
     println!("its shards are {} s ahead", ahead.await?);
-    let cli = Cli::new(&lab.cluster, lab.directory())?;
+    let cli = Cli::new(&cluster.local, cluster.directory())?;
     let status = cli.run(&["status"]).await?.expect(cli::OK)?.stdout;
     ensure!(status.contains(" ahead | "), "{status}");
 
-    lab.fault("kill -9 of all nodes");
-    lab.cluster.kill_all().await?;
-    lab.cluster.start_all()?;
-    lab.cluster.wait_ready().await?;
+    cluster.fault("kill -9 of all nodes");
+    cluster.local.kill_all().await?;
+    cluster.local.start_all()?;
+    cluster.local.wait_ready().await?;
     until_dated_right(&client).await?;
     client.close().await;
-    let client = Witness::listen(&lab.history, lab.anywhere(&ann), None)?;
+    let client = Witness::listen(&cluster.history, cluster.anywhere(&ann), None)?;
     until_dated_right(&client).await?;
-    drained(&lab.history, &ann);
-    lab.pass().await
+    drained(&cluster.history, &ann);
+    cluster.pass().await
 }
 
 async fn until_dated_right(client: &Witness) -> Result<()> {

@@ -6,22 +6,22 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::cli::{self, Cli};
-use roost_chaos_tests::test_cluster::{Lab, Setup, until};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, until};
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 use crate::{ANN, BOB, LIMIT};
 
-pub(crate) async fn stage() -> Result<(Lab, Cli)> {
-    let lab = Lab::start(Setup::nodes(1)).await?;
-    let cli = Cli::new(&lab.cluster, lab.directory())?;
+pub(crate) async fn stage() -> Result<(TestCluster, Cli)> {
+    let cluster = TestCluster::start(Setup::nodes(1)).await?;
+    let cli = Cli::new(&cluster.local, cluster.directory())?;
     for user in [ANN, BOB] {
         cli.run(&["account", "add", user, "--device", "phone"])
             .await?
             .expect(cli::OK)?;
     }
-    Ok((lab, cli))
+    Ok((cluster, cli))
 }
 
 pub(crate) fn column<'a>(lines: &'a [Value], name: &str) -> Vec<&'a Value> {
@@ -32,7 +32,7 @@ pub(crate) fn column<'a>(lines: &'a [Value], name: &str) -> Vec<&'a Value> {
 /// input under one `--id`, then `listen`. A second `listen` finds no messages and times out.
 #[tokio::test]
 async fn messages_wait_for_an_offline_recipient() -> Result<()> {
-    let (lab, cli) = stage().await?;
+    let (cluster, cli) = stage().await?;
     let sent = cli
         .run(&["send", "--as", ANN, "--to", BOB, "hello", "--json"])
         .await?
@@ -68,7 +68,7 @@ async fn messages_wait_for_an_offline_recipient() -> Result<()> {
         "{came:?}"
     );
 
-    lab.wait_queued(BOB, 0).await?;
+    cluster.wait_queued(BOB, 0).await?;
     let words = [
         "listen",
         "--as",
@@ -81,7 +81,7 @@ async fn messages_wait_for_an_offline_recipient() -> Result<()> {
     ];
     let nothing = cli.run(&words).await?.expect(cli::TIMED_OUT)?;
     ensure!(nothing.stdout.is_empty(), "{nothing:?}");
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Goal: waiting for ticks works and does not disturb other sessions. Method: Ann's phone listens during the whole test.
@@ -89,7 +89,7 @@ async fn messages_wait_for_an_offline_recipient() -> Result<()> {
 /// print Bob's answer once. Sending the same id again is answered from stored state, without a second entry.
 #[tokio::test]
 async fn ticks_beside_a_running_listen_of_the_same_device() -> Result<()> {
-    let (lab, cli) = stage().await?;
+    let (cluster, cli) = stage().await?;
     let mut anns = cli.start(&["listen", "--as", ANN, "--timeout", "60s", "--json"])?;
     let mut bobs = cli.start(&[
         "listen",
@@ -129,8 +129,8 @@ async fn ticks_beside_a_running_listen_of_the_same_device() -> Result<()> {
     cli.run(&["send", "--as", BOB, "--to", ANN, "and you?"])
         .await?
         .expect(cli::OK)?;
-    let answer = anns.json(LIMIT).await?;
-    ensure!(answer["body"] == "and you?", "{answer}");
+    let response = anns.json(LIMIT).await?;
+    ensure!(response["body"] == "and you?", "{response}");
     cli.run(&["send", "--as", ANN, "--to", BOB, "bye", "--id", "b"])
         .await?
         .expect(cli::OK)?;
@@ -142,21 +142,21 @@ async fn ticks_beside_a_running_listen_of_the_same_device() -> Result<()> {
     ensure!(!anns.ended()?, "the listening session was displaced");
     anns.kill().await?;
     bobs.kill().await?;
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Goal: one invalid line does not stop the others, and is reported in its place. Method: three lines, of which the second
 /// exceeds the limit of a body.
 #[tokio::test]
-async fn a_refused_line_does_not_stop_the_rest() -> Result<()> {
-    let (lab, cli) = stage().await?;
+async fn a_rejected_line_does_not_stop_the_rest() -> Result<()> {
+    let (cluster, cli) = stage().await?;
     let input = format!("first\n{}\nlast\n", "x".repeat(64 * 1024 + 1));
     let words = ["send", "--as", ANN, "--to", BOB, "--id", "m", "--json"];
     let output = cli.run_with_input(&words, input.as_bytes()).await?;
-    let lines = output.expect(cli::REFUSED)?.json()?;
+    let lines = output.expect(cli::REJECTED)?.json()?;
     ensure!(column(&lines, "id") == ["m-1", "m-2", "m-3"], "{lines:?}");
     ensure!(
-        column(&lines, "status") == ["accepted", "refused", "accepted"],
+        column(&lines, "status") == ["accepted", "rejected", "accepted"],
         "{lines:?}"
     );
     ensure!(
@@ -166,20 +166,20 @@ async fn a_refused_line_does_not_stop_the_rest() -> Result<()> {
     let listen = ["listen", "--as", BOB, "--count", "2", "--json"];
     let came = cli.run(&listen).await?.expect(cli::OK)?.json()?;
     ensure!(column(&came, "body") == ["first", "last"], "{came:?}");
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Goal: each exit code has its documented meaning, with one clear line on standard error. Method: each kind of failure
 /// once.
 #[tokio::test]
 async fn exit_codes() -> Result<()> {
-    let (lab, cli) = stage().await?;
+    let (cluster, cli) = stage().await?;
     let send = ["send", "--as", ANN, "--to", BOB, "hello", "--timeout", "3s"];
 
     let unknown = ["send", "--as", ANN, "--to", "+15559999", "hello", "--json"];
-    let lines = cli.run(&unknown).await?.expect(cli::REFUSED)?.json()?;
+    let lines = cli.run(&unknown).await?.expect(cli::REJECTED)?.json()?;
     ensure!(
-        lines[0]["status"] == "refused" && lines[0]["code"] == "NOT_FOUND",
+        lines[0]["status"] == "rejected" && lines[0]["code"] == "NOT_FOUND",
         "{lines:?}"
     );
 
@@ -197,7 +197,7 @@ async fn exit_codes() -> Result<()> {
     let add = ["account", "add", "+15550009", "--device", "phone"];
     let no_token = cli.token(None);
     one_clear_line(&no_token.run(&add).await?.expect(cli::CREDENTIALS)?)?;
-    let wrong_token = lab.directory().join("wrong.token");
+    let wrong_token = cluster.directory().join("wrong.token");
     fs::write(&wrong_token, "not the token")?;
     let wrong_token = cli.token(Some(wrong_token));
     wrong_token.run(&add).await?.expect(cli::CREDENTIALS)?;
@@ -205,10 +205,10 @@ async fn exit_codes() -> Result<()> {
     give_wrong_key(&cli)?;
     one_clear_line(&cli.run(&send).await?.expect(cli::CREDENTIALS)?)?;
     ensure!(
-        lab.queued_entries(BOB).await? == 0,
-        "a refused send left an entry"
+        cluster.queued_entries(BOB).await? == 0,
+        "a rejected send left an entry"
     );
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Goal: every command reports a wrong `--server` as such, and never uses another protocol than the one
@@ -216,8 +216,8 @@ async fn exit_codes() -> Result<()> {
 /// Method: addresses with an unknown scheme, and the node's other ports.
 #[tokio::test]
 async fn a_wrong_server_is_told() -> Result<()> {
-    let (lab, cli) = stage().await?;
-    let node = lab.cluster.node(1);
+    let (cluster, cli) = stage().await?;
+    let node = cluster.local.node(1);
     let client = node.client_address();
     for (server, code, says) in [
         (format!("https://{client}"), cli::UNAVAILABLE, "-server"),
@@ -239,8 +239,11 @@ async fn a_wrong_server_is_told() -> Result<()> {
             ensure!(output.stderr.contains(says), "{words:?}: {output:?}");
         }
     }
-    ensure!(lab.queued_entries(BOB).await? == 0, "a message was sent");
-    lab.pass().await
+    ensure!(
+        cluster.queued_entries(BOB).await? == 0,
+        "a message was sent"
+    );
+    cluster.pass().await
 }
 
 pub(crate) fn one_clear_line(output: &cli::Output) -> Result<()> {
@@ -267,8 +270,8 @@ fn give_wrong_key(cli: &Cli) -> Result<()> {
 /// `list` before and after `remove`, and a message to the removed account.
 #[tokio::test]
 async fn accounts_come_and_go() -> Result<()> {
-    let (lab, cli) = stage().await?;
-    let token = lab.cluster.node(1).admin_token_file();
+    let (cluster, cli) = stage().await?;
+    let token = cluster.local.node(1).admin_token_file();
     let data = token.parent().context("no data directory")?;
     let mut files = vec![cli.credentials_file(ANN, "phone"), data.to_owned()];
     while let Some(file) = files.pop() {
@@ -305,9 +308,9 @@ async fn accounts_come_and_go() -> Result<()> {
     let listed = cli.run(&["account", "list"]).await?.expect(cli::OK)?.stdout;
     ensure!(!listed.contains(BOB), "{BOB} is still in {listed}");
     let gone = ["send", "--as", &laptop, "--to", BOB, "x", "--json"];
-    let lines = cli.run(&gone).await?.expect(cli::REFUSED)?.json()?;
+    let lines = cli.run(&gone).await?.expect(cli::REJECTED)?.json()?;
     ensure!(lines[0]["code"] == "NOT_FOUND", "{lines:?}");
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Goal: an interrupted `account add` leaves no device without credentials. Method: the node's answers are lost in transit.
@@ -315,14 +318,14 @@ async fn accounts_come_and_go() -> Result<()> {
 /// connection breaks instead, and the command completes by itself on another connection.
 #[tokio::test]
 async fn account_add_survives_a_kill_and_a_lost_answer() -> Result<()> {
-    let lab = Lab::start(Setup::nodes(1)).await?;
-    let cli = Cli::new(&lab.cluster, lab.directory())?;
-    let node = lab.cluster.node(1);
+    let cluster = TestCluster::start(Setup::nodes(1)).await?;
+    let cli = Cli::new(&cluster.local, cluster.directory())?;
+    let node = cluster.local.node(1);
 
     let deaf = Deaf::before(node.admin_address()).await?;
     let add = ["account", "add", ANN, "--device", "phone"];
     let killed = cli.admin_through(deaf.url()).start(&add)?;
-    wait_devices(&lab, ANN, 1).await?;
+    wait_devices(&cluster, ANN, 1).await?;
     killed.kill().await?;
     ensure!(
         !cli.credentials_file(ANN, "phone").exists(),
@@ -332,12 +335,15 @@ async fn account_add_survives_a_kill_and_a_lost_answer() -> Result<()> {
 
     let add = ["account", "add", BOB, "--device", "phone"];
     let cut = cli.admin_through(deaf.url()).start(&add)?;
-    wait_devices(&lab, BOB, 1).await?;
+    wait_devices(&cluster, BOB, 1).await?;
     deaf.cut();
     cut.finish(LIMIT).await?;
 
     for user in [ANN, BOB] {
-        ensure!(devices(&lab, user).await? == 1, "{user} has another device");
+        ensure!(
+            devices(&cluster, user).await? == 1,
+            "{user} has another device"
+        );
         let send = ["send", "--as", user, "--to", user, "mine"];
         cli.run(&send).await?.expect(cli::OK)?;
         let left = fs::read_dir(cli.credentials().join(user))?.count();
@@ -357,12 +363,13 @@ async fn account_add_survives_a_kill_and_a_lost_answer() -> Result<()> {
         fs::read(cli.credentials_file(BOB, "phone"))? != key,
         "the removed device is back"
     );
-    lab.pass().await
+    cluster.pass().await
 }
 
-async fn devices(lab: &Lab, user: &str) -> Result<usize> {
+async fn devices(cluster: &TestCluster, user: &str) -> Result<usize> {
     let mut devices = 0;
-    lab.admin()?
+    cluster
+        .admin()?
         .list_accounts(|account| {
             if account.user == user {
                 devices = account.devices.len();
@@ -372,9 +379,9 @@ async fn devices(lab: &Lab, user: &str) -> Result<usize> {
     Ok(devices)
 }
 
-async fn wait_devices(lab: &Lab, user: &str, wanted: usize) -> Result<()> {
+async fn wait_devices(cluster: &TestCluster, user: &str, wanted: usize) -> Result<()> {
     until(LIMIT, "a new device", async || {
-        Ok((devices(lab, user).await? == wanted).then_some(()))
+        Ok((devices(cluster, user).await? == wanted).then_some(()))
     })
     .await
 }
@@ -418,11 +425,11 @@ async fn carry(
         tokio::io::copy_bidirectional(&mut client, &mut node).await?;
         return Ok(());
     }
-    let (mut answers, mut questions) = node.split();
+    let (mut responses, mut questions) = node.split();
     let mut nowhere = tokio::io::sink();
     tokio::select! {
         _ = tokio::io::copy(&mut client, &mut questions) => {}
-        _ = tokio::io::copy(&mut answers, &mut nowhere) => {}
+        _ = tokio::io::copy(&mut responses, &mut nowhere) => {}
         _ = is_cut.wait_for(|cut| *cut) => {}
     }
     Ok(())
@@ -432,7 +439,7 @@ async fn carry(
 /// with a carriage return, are no UTF-8, are too long for the server and for the reader, and a last line without a line end.
 #[tokio::test]
 async fn every_line_is_a_message() -> Result<()> {
-    let (lab, cli) = stage().await?;
+    let (cluster, cli) = stage().await?;
     let long = [b"x".repeat(64 * 1024 + 1), b"y".repeat((4 << 20) + 1)];
     let lines: [&[u8]; 6] = [
         b"",
@@ -444,8 +451,8 @@ async fn every_line_is_a_message() -> Result<()> {
     ];
     let words = ["send", "--as", ANN, "--to", BOB, "--id", "w", "--json"];
     let output = cli.run_with_input(&words, &lines.join(&b'\n')).await?;
-    let sent = output.expect(cli::REFUSED)?.json()?;
-    let (ok, no) = ("accepted", "refused");
+    let sent = output.expect(cli::REJECTED)?.json()?;
+    let (ok, no) = ("accepted", "rejected");
     ensure!(
         column(&sent, "status") == [ok, ok, ok, no, no, ok],
         "{sent:?}"
@@ -478,13 +485,13 @@ async fn every_line_is_a_message() -> Result<()> {
     ensure!(came[3]["body"] == "last, hé", "{came:?}");
     let fields = ["body", "device", "from", "id", "kind", "sent_at_ms", "seq"];
     ensure!(keys(&came[3]) == fields, "{came:?}");
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Goal: `status --json` has the documented format. Method: check the fields that scripts read, on one node.
 #[tokio::test]
 async fn status_for_scripts() -> Result<()> {
-    let (lab, cli) = stage().await?;
+    let (cluster, cli) = stage().await?;
     cli.run(&["send", "--as", ANN, "--to", BOB, "hello"])
         .await?
         .expect(cli::OK)?;
@@ -527,5 +534,5 @@ async fn status_for_scripts() -> Result<()> {
     }
     let completions = cli.run(&["completions", "bash"]).await?.expect(cli::OK)?;
     ensure!(completions.stdout.contains("complete "), "{completions:?}");
-    lab.pass().await
+    cluster.pass().await
 }

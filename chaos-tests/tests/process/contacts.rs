@@ -13,7 +13,7 @@ async fn run(cli: &Cli, words: &[&str]) -> Result<Output> {
 /// Goal: Ann finds Bob by his number, as people write it, and not Carol, who does not want that.
 #[tokio::test]
 async fn people_find_their_contacts() -> Result<()> {
-    let (lab, cli) = stage().await?;
+    let (cluster, cli) = stage().await?;
     let (bob, carol, nobody) = ("+1 202 555 0002", "+12025550003", "+12025550004");
     for user in ["+12025550002", carol] {
         run(&cli, &["account", "add", user, "--device", "phone"]).await?;
@@ -27,13 +27,13 @@ async fn people_find_their_contacts() -> Result<()> {
     run(&cli, &["block", "--as", "+12025550002", ANN]).await?;
     let found = run(&cli, &find).await?;
     ensure!(found.stdout.is_empty(), "{found:?}");
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Goal: Bob, who was away, does not see what Ann has deleted or edited, in a group as well as alone.
 #[tokio::test]
 async fn deleted_and_edited_texts_are_not_delivered() -> Result<()> {
-    let (lab, cli) = stage().await?;
+    let (cluster, cli) = stage().await?;
     run(&cli, &["account", "add", CAROL, "--device", "phone"]).await?;
     let create = ["group", "create", "--as", ANN, "Friends", BOB, CAROL];
     let group = run(&cli, &create).await?.stdout;
@@ -48,7 +48,7 @@ async fn deleted_and_edited_texts_are_not_delivered() -> Result<()> {
         let typo = say(&["Good mornign"]).await?;
         say(&["--delete", &oops.to_string()]).await?;
         say(&["--edit", &typo.to_string(), "Good morning"]).await?;
-        lab.wait_queued(BOB, entries).await?;
+        cluster.wait_queued(BOB, entries).await?;
         let listen = ["listen", "--as", BOB, "--count", "4", "--json"];
         let came = run(&cli, &listen).await?.json()?;
         ensure!(
@@ -56,9 +56,9 @@ async fn deleted_and_edited_texts_are_not_delivered() -> Result<()> {
             "{came:?}"
         );
         // The number by which others name the message: in a group not that of Bob's queue.
-        let place = came[0].get("place").unwrap_or(&came[0]["seq"]);
+        let place = came[0].get("message_ref").unwrap_or(&came[0]["seq"]);
         ensure!(*place == oops, "{came:?}");
-        let about = column(&came, "about");
+        let about = column(&came, "relates_to");
         ensure!(
             about[2]["relation"] == "deletion" && about[2]["seq"] == oops,
             "{came:?}"
@@ -69,6 +69,6 @@ async fn deleted_and_edited_texts_are_not_delivered() -> Result<()> {
         );
     }
     let others = ["send", "--as", BOB, "--to", group.trim(), "--delete", "3"];
-    cli.run(&others).await?.expect(cli::REFUSED)?;
-    lab.pass().await
+    cli.run(&others).await?.expect(cli::REJECTED)?;
+    cluster.pass().await
 }

@@ -1,4 +1,4 @@
-//! Damaged files: damage to synced data is refused; a record that a crash tore is cut off.
+//! Damaged files: damage to synced data is rejected; a record that a crash tore is cut off.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::recording_client::{Witness, drained};
-use roost_chaos_tests::test_cluster::{Lab, Setup, until, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, until, within};
 use roost_chaos_tests::workload::{self, Plan};
 use roost_client::Credentials;
 
@@ -36,7 +36,7 @@ const LOAD: Plan = Plan {
 
 /// A cluster with offline users who have queued messages.
 struct Stage {
-    lab: Lab,
+    cluster: TestCluster,
     sender: Witness,
     offline: Vec<Credentials>,
     bodies: Vec<Vec<u8>>,
@@ -55,22 +55,22 @@ impl Stage {
     }
 
     async fn start_with(setup: Setup, users: &[&str]) -> Result<Self> {
-        let lab = Lab::start(setup.shards(SHARDS).alone()).await?;
-        let ann = lab.add_device(ANN, "phone").await?;
+        let cluster = TestCluster::start(setup.shards(SHARDS).alone()).await?;
+        let ann = cluster.add_device(ANN, "phone").await?;
         let mut offline = Vec::new();
         for user in users {
-            offline.push(lab.add_device(user, "phone").await?);
+            offline.push(cluster.add_device(user, "phone").await?);
         }
         let mut stage = Self {
-            sender: Witness::connect(&lab.history, lab.anywhere(&ann))?,
-            lab,
+            sender: Witness::connect(&cluster.history, cluster.anywhere(&ann))?,
+            cluster,
             offline,
             bodies: random_bodies(MESSAGES, BODY_BYTES),
             each: 0,
             synced: Vec::new(),
         };
         stage.send("first").await?;
-        for node in stage.lab.cluster.nodes() {
+        for node in stage.cluster.local.nodes() {
             stage.synced.push(synced(&node.data_dir()).await?);
         }
         Ok(stage)
@@ -90,17 +90,18 @@ impl Stage {
     /// Checks that every user receives every message.
     async fn listen(self) -> Result<()> {
         self.receive().await?;
-        self.lab.pass().await
+        self.cluster.pass().await
     }
 
     async fn receive(&self) -> Result<()> {
         for device in &self.offline {
-            let listener = Witness::listen(&self.lab.history, self.lab.anywhere(device), None)?;
+            let listener =
+                Witness::listen(&self.cluster.history, self.cluster.anywhere(device), None)?;
             let deliveries = listener.receive(self.each, LIMIT).await?;
             listener
                 .ack(deliveries[self.each - 1].cursor(), LIMIT)
                 .await?;
-            drained(&self.lab.history, device);
+            drained(&self.cluster.history, device);
         }
         Ok(())
     }
@@ -109,9 +110,9 @@ impl Stage {
     async fn load(&self) -> Result<impl Future<Output = Result<workload::Totals>> + use<>> {
         let mut cast = Vec::new();
         for user in BUSY {
-            cast.push(self.lab.add_device(user, "phone").await?);
+            cast.push(self.cluster.add_device(user, "phone").await?);
         }
-        let (history, servers) = (self.lab.history.clone(), self.lab.servers());
+        let (history, servers) = (self.cluster.history.clone(), self.cluster.servers());
         Ok(async move { workload::run(&history, &servers, &cast, LOAD).await })
     }
 
@@ -120,22 +121,23 @@ impl Stage {
         let (wal, synced) = self.synced[usize::from(k) - 1].clone();
         let middle = synced / 2;
         let what = format!("one bit of {} flipped", wal.display());
-        self.lab.fault(what);
+        self.cluster.fault(what);
         flip_bit(&wal, middle)?;
         Ok((wal, middle))
     }
 
     /// Copies the data directory of a dead node.
     fn copy(&self, k: u16) -> Result<PathBuf> {
-        let copy = self.lab.directory().join(format!("copy-{k}"));
-        copy_tree(&self.lab.cluster.node(k).data_dir(), &copy)?;
+        let copy = self.cluster.directory().join(format!("copy-{k}"));
+        copy_tree(&self.cluster.local.node(k).data_dir(), &copy)?;
         Ok(copy)
     }
 
     /// Replaces a dead node's data directory with a copy.
     fn put_back(&self, k: u16, copy: &Path) -> Result<()> {
-        self.lab.fault(format!("node {k} gets an old copy back"));
-        let data_dir = self.lab.cluster.node(k).data_dir();
+        self.cluster
+            .fault(format!("node {k} gets an old copy back"));
+        let data_dir = self.cluster.local.node(k).data_dir();
         fs::remove_dir_all(&data_dir)?;
         fs::rename(copy, &data_dir).context("cannot move the copy")
     }
@@ -143,12 +145,12 @@ impl Stage {
     /// Copies a node's data directory and starts the node again. Lets it run until the meta shard has recorded the start and
     /// messages have been accepted.
     async fn live_on_after_a_copy(&mut self, k: u16) -> Result<PathBuf> {
-        self.lab.kill(k).await?;
+        self.cluster.kill(k).await?;
         let copy = self.copy(k)?;
-        let before = self.lab.log(k)?.len();
-        self.lab.restart(k).await?;
+        let before = self.cluster.log(k)?.len();
+        self.cluster.restart(k).await?;
         until(LIMIT, "the meta shard hears of the start", async || {
-            let said = self.lab.log(k)?;
+            let said = self.cluster.log(k)?;
             Ok(said[before..].contains("announced").then_some(()))
         })
         .await?;
@@ -156,13 +158,13 @@ impl Stage {
         Ok(copy)
     }
 
-    /// Starts a node that must refuse to run and report the damage.
-    async fn start_refused(&mut self, k: u16) -> Result<()> {
-        let before = self.lab.log(k)?.len();
-        let node = self.lab.cluster.node_mut(k);
+    /// Starts a node that must reject to run and report the damage.
+    async fn start_rejected(&mut self, k: u16) -> Result<()> {
+        let before = self.cluster.log(k)?.len();
+        let node = self.cluster.local.node_mut(k);
         node.start()?;
         let status = within(LIMIT, "the end of the node", node.wait()).await??;
-        let said = self.lab.log(k)?.split_off(before);
+        let said = self.cluster.log(k)?.split_off(before);
         ensure!(
             !status.success() && said.contains(DAMAGED),
             "{status}: {said}"
@@ -211,21 +213,21 @@ async fn synced(data_dir: &Path) -> Result<(PathBuf, u64)> {
     .await
 }
 
-/// Goal: a single node cannot be rebuilt from others, so damage to the synced part of its write-ahead log is refused. It is
+/// Goal: a single node cannot be rebuilt from others, so damage to the synced part of its write-ahead log is rejected. It is
 /// neither taken for a torn tail nor cleaned up. Method: flip one bit in the middle of the log of a dead single-node
-/// cluster. The node refuses to start and says why, also at a second start. After the bit is flipped back the node starts,
-/// so the refusal has changed no data.
+/// cluster. The node rejects to start and says why, also at a second start. After the bit is flipped back the node starts,
+/// so the rejection has changed no data.
 #[tokio::test]
-async fn a_cluster_of_one_node_refuses_a_damaged_write_ahead_log() -> Result<()> {
+async fn a_cluster_of_one_node_rejects_a_damaged_write_ahead_log() -> Result<()> {
     const VICTIM: u16 = 1;
     let mut stage = Stage::start_with(Setup::nodes(1), &[BOB, CAROL]).await?;
     stage.send("second").await?;
-    stage.lab.kill(VICTIM).await?;
+    stage.cluster.kill(VICTIM).await?;
     let (wal, middle) = stage.flip_in_wal(VICTIM)?;
-    stage.start_refused(VICTIM).await?;
-    stage.start_refused(VICTIM).await?;
+    stage.start_rejected(VICTIM).await?;
+    stage.start_rejected(VICTIM).await?;
     flip_bit(&wal, middle)?;
-    stage.lab.restart(VICTIM).await?;
+    stage.cluster.restart(VICTIM).await?;
     stage.listen().await
 }
 
@@ -234,7 +236,7 @@ async fn a_cluster_of_one_node_refuses_a_damaged_write_ahead_log() -> Result<()>
 #[tokio::test]
 async fn a_damaged_write_ahead_log_has_its_node_rebuilt() -> Result<()> {
     rebuild(Stage::start().await?, async |stage, victim| {
-        stage.lab.kill(victim).await?;
+        stage.cluster.kill(victim).await?;
         stage.flip_in_wal(victim).map(drop)
     })
     .await
@@ -245,11 +247,11 @@ async fn a_damaged_write_ahead_log_has_its_node_rebuilt() -> Result<()> {
 #[tokio::test]
 async fn a_write_ahead_log_that_lacks_synced_bytes_has_its_node_rebuilt() -> Result<()> {
     rebuild(Stage::start().await?, async |stage, victim| {
-        stage.lab.kill(victim).await?;
+        stage.cluster.kill(victim).await?;
         let (wal, synced) = &stage.synced[usize::from(victim) - 1];
         let file = File::options().write(true).open(wal)?;
         let what = format!("the end of {} truncated", wal.display());
-        stage.lab.fault(what);
+        stage.cluster.fault(what);
         file.set_len(synced - 5)?;
         Ok(())
     })
@@ -261,24 +263,24 @@ async fn a_write_ahead_log_that_lacks_synced_bytes_has_its_node_rebuilt() -> Res
 #[tokio::test]
 async fn a_lost_store_has_its_node_rebuilt() -> Result<()> {
     rebuild(Stage::start().await?, async |stage, victim| {
-        stage.lab.kill(victim).await?;
-        stage.lab.fault("its store is removed");
-        let data_dir = stage.lab.cluster.node(victim).data_dir();
+        stage.cluster.kill(victim).await?;
+        stage.cluster.fault("its store is removed");
+        let data_dir = stage.cluster.local.node(victim).data_dir();
         fs::remove_dir_all(data_dir.join("store")).context("cannot remove the store")
     })
     .await
 }
 
 /// Goal: a node with an old copy of its data directory, such as a virtual machine that was rolled back, has forgotten votes
-/// and messages. The other nodes refuse it, and it is rebuilt. Method: see [`rebuild`]; a dead node's directory is copied,
+/// and messages. The other nodes reject it, and it is rebuilt. Method: see [`rebuild`]; a dead node's directory is copied,
 /// the node runs on for some messages, dies, and gets the copy.
 #[tokio::test]
 async fn an_old_copy_of_a_data_directory_has_its_node_rebuilt() -> Result<()> {
     rebuild(Stage::start().await?, async |stage, victim| {
         let copy = stage.live_on_after_a_copy(victim).await?;
-        stage.lab.kill(victim).await?;
+        stage.cluster.kill(victim).await?;
         stage.put_back(victim, &copy)?;
-        stage.start_refused(victim).await
+        stage.start_rejected(victim).await
     })
     .await
 }
@@ -289,13 +291,13 @@ async fn an_old_copy_of_a_data_directory_has_its_node_rebuilt() -> Result<()> {
 async fn an_old_copy_is_found_after_a_restart_of_all_nodes() -> Result<()> {
     rebuild(Stage::start().await?, async |stage, victim| {
         let copy = stage.live_on_after_a_copy(victim).await?;
-        stage.lab.fault("kill -9 of all");
-        stage.lab.cluster.kill_all().await?;
+        stage.cluster.fault("kill -9 of all");
+        stage.cluster.local.kill_all().await?;
         stage.put_back(victim, &copy)?;
         for k in (1..=3).filter(|k| *k != victim) {
-            stage.lab.cluster.node_mut(k).start()?;
+            stage.cluster.local.node_mut(k).start()?;
         }
-        stage.start_refused(victim).await
+        stage.start_rejected(victim).await
     })
     .await
 }
@@ -305,20 +307,20 @@ async fn an_old_copy_is_found_after_a_restart_of_all_nodes() -> Result<()> {
 #[tokio::test]
 async fn a_cluster_that_is_rolled_back_as_a_whole_serves() -> Result<()> {
     let mut stage = Stage::start().await?;
-    stage.lab.cluster.kill_all().await?;
+    stage.cluster.local.kill_all().await?;
     let copies: Vec<_> = (1..=3).map(|k| stage.copy(k)).collect::<Result<_>>()?;
-    stage.lab.cluster.start_all()?;
-    stage.lab.cluster.wait_ready().await?;
+    stage.cluster.local.start_all()?;
+    stage.cluster.local.wait_ready().await?;
     // Messages that are rolled back must not be in the history: the checker would report them as lost.
-    let account = stage.lab.admin()?;
+    let account = stage.cluster.admin()?;
     let key = Credentials::draw_key();
     account.add_device(READER, "phone", key).await?;
-    stage.lab.cluster.kill_all().await?;
+    stage.cluster.local.kill_all().await?;
     for (k, copy) in (1..=3).zip(&copies) {
         stage.put_back(k, copy)?;
     }
-    stage.lab.cluster.start_all()?;
-    stage.lab.cluster.wait_ready().await?;
+    stage.cluster.local.start_all()?;
+    stage.cluster.local.wait_ready().await?;
     stage.send("after").await?;
     stage.listen().await
 }
@@ -331,12 +333,12 @@ async fn damage_met_by_a_compaction_has_its_node_rebuilt() -> Result<()> {
     let setup = Setup::nodes(3).toml(TABLES_SOON);
     let stage = Stage::start_with(setup, &[BOB, CAROL]).await?;
     let marks = Marks::of(&stage.bodies);
-    let reader = stage.lab.add_device(READER, "phone").await?;
+    let reader = stage.cluster.add_device(READER, "phone").await?;
     let read = random_bodies(MESSAGES, BODY_BYTES);
     stage.sender.send_all(READER, "read", &read, LIMIT).await?;
     let read = Marks::of(&read);
     rebuild(stage, async |stage, victim| {
-        let data_dir = stage.lab.cluster.node(victim).data_dir();
+        let data_dir = stage.cluster.local.node(victim).data_dir();
         until(LIMIT, "queued rows in table files", async || {
             let holds = |marks: &Marks| {
                 let (rows, _) = marks.find(&data_dir)?;
@@ -345,19 +347,23 @@ async fn damage_met_by_a_compaction_has_its_node_rebuilt() -> Result<()> {
             Ok((holds(&marks)? && holds(&read)?).then_some(()))
         })
         .await?;
-        stage.lab.kill(victim).await?;
+        stage.cluster.kill(victim).await?;
         let (rows, _) = marks.find(&data_dir)?;
-        stage.lab.fault("bits of its table files flipped");
+        stage.cluster.fault("bits of its table files flipped");
         for row in rows.iter().filter(|place| holds_states(&place.file)) {
             flip_bit(&row.file, row.offset)?;
         }
-        let listener = Witness::listen(&stage.lab.history, stage.lab.anywhere(&reader), None)?;
+        let listener = Witness::listen(
+            &stage.cluster.history,
+            stage.cluster.anywhere(&reader),
+            None,
+        )?;
         let deliveries = listener.receive(MESSAGES, LIMIT).await?;
         let last = deliveries[MESSAGES - 1].cursor();
         listener.ack(last, LIMIT).await?;
         listener.close().await;
-        drained(&stage.lab.history, &reader);
-        stage.start_refused(victim).await
+        drained(&stage.cluster.history, &reader);
+        stage.start_rejected(victim).await
     })
     .await
 }
@@ -368,10 +374,10 @@ async fn damage_met_by_a_compaction_has_its_node_rebuilt() -> Result<()> {
 #[tokio::test]
 async fn all_nodes_damaged_at_once_keep_everything() -> Result<()> {
     let mut stage = Stage::start().await?;
-    stage.lab.fault("kill -9 of all");
-    stage.lab.cluster.kill_all().await?;
+    stage.cluster.fault("kill -9 of all");
+    stage.cluster.local.kill_all().await?;
     let data_dirs: Vec<_> = (1..=3)
-        .map(|k| stage.lab.cluster.node(k).data_dir())
+        .map(|k| stage.cluster.local.node(k).data_dir())
         .collect();
     let (mut bits, mut stores) = (Vec::new(), Vec::new());
     for (k, data_dir) in (1..=3).zip(&data_dirs) {
@@ -379,18 +385,18 @@ async fn all_nodes_damaged_at_once_keep_everything() -> Result<()> {
         stores.push(contents(&data_dir.join("store"))?);
     }
     for _ in 0..2 {
-        stage.lab.cluster.start_all()?;
+        stage.cluster.local.start_all()?;
         for k in 1..=3 {
             until(LIMIT, "the words of a node without a cluster", async || {
-                let answer = stage.lab.cluster.node(k).get("/readyz").await;
+                let response = stage.cluster.local.node(k).get("/readyz").await;
                 let says = |body: &str| body.contains("delete nothing") && body.contains("RUNBOOK");
-                Ok(answer
+                Ok(response
                     .is_ok_and(|a| a.status == 503 && says(&a.body))
                     .then_some(()))
             })
             .await?;
         }
-        stage.lab.cluster.kill_all().await?;
+        stage.cluster.local.kill_all().await?;
         for (data_dir, before) in data_dirs.iter().zip(&stores) {
             let aside = contents(&data_dir.join("store.damaged"))?;
             ensure!(aside == *before, "{} has changed", data_dir.display());
@@ -402,8 +408,8 @@ async fn all_nodes_damaged_at_once_keep_everything() -> Result<()> {
         fs::rename(data_dir.join("store.damaged"), &store)?;
         flip_bit(wal, *middle)?;
     }
-    stage.lab.cluster.start_all()?;
-    stage.lab.cluster.wait_ready().await?;
+    stage.cluster.local.start_all()?;
+    stage.cluster.local.wait_ready().await?;
     stage.send("after").await?;
     stage.listen().await
 }
@@ -414,12 +420,12 @@ async fn all_nodes_damaged_at_once_keep_everything() -> Result<()> {
 async fn a_wiped_node_is_a_new_node() -> Result<()> {
     const VICTIM: u16 = 2;
     let mut stage = Stage::start().await?;
-    stage.lab.kill(VICTIM).await?;
-    fs::remove_dir_all(stage.lab.cluster.node(VICTIM).data_dir())?;
-    stage.lab.cluster.node_mut(VICTIM).start()?;
+    stage.cluster.kill(VICTIM).await?;
+    fs::remove_dir_all(stage.cluster.local.node(VICTIM).data_dir())?;
+    stage.cluster.local.node_mut(VICTIM).start()?;
     until(LIMIT, "the words of a new node", async || {
-        let answer = stage.lab.cluster.node(VICTIM).get("/readyz").await;
-        let waits = answer.is_ok_and(|a| a.status == 503 && a.body.contains("another disk"));
+        let response = stage.cluster.local.node(VICTIM).get("/readyz").await;
+        let waits = response.is_ok_and(|a| a.status == 503 && a.body.contains("another disk"));
         Ok(waits.then_some(()))
     })
     .await?;
@@ -436,24 +442,24 @@ async fn rebuild(
     const VICTIM: u16 = 2;
     let mut before = Vec::new();
     for shard in (0..SHARDS).chain([META]) {
-        before.push((shard, replica_of(&stage.lab, shard, VICTIM).await?.0));
+        before.push((shard, replica_of(&stage.cluster, shard, VICTIM).await?.0));
     }
     let load = stage.load().await?;
     let work = async {
         damage(&mut stage, VICTIM).await?;
         stage.send("without it").await?;
-        stage.lab.restart(VICTIM).await?;
+        stage.cluster.restart(VICTIM).await?;
         for (shard, old) in before {
             until(LIMIT, "a new replica that votes", async || {
-                let (new, all_vote) = replica_of(&stage.lab, shard, VICTIM).await?;
+                let (new, all_vote) = replica_of(&stage.cluster, shard, VICTIM).await?;
                 Ok((all_vote && new != old).then_some(()))
             })
             .await
             .with_context(|| format!("shard {shard}, replica {old}"))?;
         }
         let aside = stage
-            .lab
             .cluster
+            .local
             .node(VICTIM)
             .data_dir()
             .join("store.damaged");
@@ -461,7 +467,7 @@ async fn rebuild(
             Ok((!aside.exists()).then_some(()))
         })
         .await?;
-        let said = stage.lab.log(VICTIM)?;
+        let said = stage.cluster.log(VICTIM)?;
         ensure!(
             said.contains("the store is lost; the node is rebuilt"),
             "{said}"
@@ -472,7 +478,7 @@ async fn rebuild(
     };
     let (total, stage) = futures::try_join!(load, work)?;
     println!("beside it: {total:?}");
-    stage.lab.pass().await
+    stage.cluster.pass().await
 }
 
 /// Goal: an unsynced record that a crash tore is cut off, and no message is lost. Method: kill -9 of every node, then append
@@ -480,16 +486,16 @@ async fn rebuild(
 #[tokio::test]
 async fn a_torn_record_behind_the_synced_ones_is_cut_off() -> Result<()> {
     let mut stage = Stage::start().await?;
-    stage.lab.fault("kill -9 of all, and torn records");
-    stage.lab.cluster.kill_all().await?;
-    for node in stage.lab.cluster.nodes() {
+    stage.cluster.fault("kill -9 of all, and torn records");
+    stage.cluster.local.kill_all().await?;
+    for node in stage.cluster.local.nodes() {
         let mut wal = File::options().append(true).open(wal(&node.data_dir())?)?;
         // A checksum, a length that exceeds the remaining data, and the type of a whole record.
         wal.write_all(&[1, 2, 3, 4, 0xe8, 0x03, 1])?;
         wal.write_all(&[5; 100])?;
     }
-    stage.lab.cluster.start_all()?;
-    stage.lab.cluster.wait_ready().await?;
+    stage.cluster.local.start_all()?;
+    stage.cluster.local.wait_ready().await?;
     stage.send("after").await?;
     stage.listen().await
 }
@@ -520,8 +526,8 @@ async fn renewal(at_leader: bool) -> Result<()> {
     until(LIMIT, "every node has applied everything", async || {
         let mut waiting = 0.0;
         for node in 1..=3 {
-            for what in ["roost_raft_lag_entries", "roost_raft_gathered_bytes"] {
-                waiting += stage.lab.metric(node, what).await?.unwrap_or_default();
+            for what in ["roost_raft_lag_entries", "roost_raft_pending_apply_bytes"] {
+                waiting += stage.cluster.metric(node, what).await?.unwrap_or_default();
             }
         }
         Ok((waiting == 0.0).then_some(()))
@@ -529,17 +535,17 @@ async fn renewal(at_leader: bool) -> Result<()> {
     .await?;
     stage.bodies = random_bodies(MESSAGES, BODY_BYTES);
     stage.send("later").await?;
-    stage.lab.fault("kill -9 of all");
-    stage.lab.cluster.kill_all().await?;
-    stage.lab.cluster.start_all()?;
-    stage.lab.cluster.wait_ready().await?;
+    stage.cluster.fault("kill -9 of all");
+    stage.cluster.local.kill_all().await?;
+    stage.cluster.local.start_all()?;
+    stage.cluster.local.wait_ready().await?;
     let load = stage.load().await?;
     let damage = async {
-        let shard = stage.lab.shard_of(BOB);
-        let leader = stage.lab.leader_of(BOB).await?;
+        let shard = stage.cluster.shard_of(BOB);
+        let leader = stage.cluster.leader_of(BOB).await?;
         let victim = if at_leader { leader } else { leader % 3 + 1 };
-        let (old, _) = replica_of(&stage.lab, shard, victim).await?;
-        let data_dir = stage.lab.cluster.node(victim).data_dir();
+        let (old, _) = replica_of(&stage.cluster, shard, victim).await?;
+        let data_dir = stage.cluster.local.node(victim).data_dir();
         let rows = until(LIMIT, "queued rows in table files", async || {
             let (mut rows, _) = marks.find(&data_dir)?;
             rows.retain(|place| holds_states(&place.file));
@@ -547,30 +553,32 @@ async fn renewal(at_leader: bool) -> Result<()> {
         });
         let rows: Vec<Piece> = rows.await?;
         let what = format!("node {victim}: a bit in each of {} places", rows.len());
-        stage.lab.fault(what);
+        stage.cluster.fault(what);
         for row in &rows {
             flip_bit(&row.file, row.offset)?;
         }
         stage.receive().await?;
         let new = until(LIMIT, "a new replica that votes", async || {
-            let (new, all_vote) = replica_of(&stage.lab, shard, victim).await?;
+            let (new, all_vote) = replica_of(&stage.cluster, shard, victim).await?;
             Ok((all_vote && new != old).then_some(new))
         });
         println!(
             "node {victim}: replica {old} of shard {shard} became {}",
             new.await?
         );
-        let said = stage.lab.log(victim)?;
+        let said = stage.cluster.log(victim)?;
         ensure!(said.contains("a replica is damaged; it stops"), "{said}");
         until(LIMIT, "nothing damaged is left", async || {
-            let waiting = stage.lab.metric(victim, "roost_replica_corrupt_replicas");
+            let waiting = stage
+                .cluster
+                .metric(victim, "roost_replica_corrupt_replicas");
             Ok((waiting.await? == Some(0.0)).then_some(()))
         })
         .await
     };
     let (total, ()) = futures::try_join!(load, damage)?;
     println!("beside it: {total:?}");
-    stage.lab.pass().await
+    stage.cluster.pass().await
 }
 
 /// Whether this is a table file with applied state, by the column family in its properties.
@@ -581,9 +589,9 @@ fn holds_states(file: &Path) -> bool {
 }
 
 /// The id of a node's replica of a shard, and whether all replicas of the shard vote.
-async fn replica_of(lab: &Lab, shard: u32, k: u16) -> Result<(u64, bool)> {
-    let status = lab.admin()?.status().await?;
-    let name = lab.cluster.node(k).name();
+async fn replica_of(cluster: &TestCluster, shard: u32, k: u16) -> Result<(u64, bool)> {
+    let status = cluster.admin()?.status().await?;
+    let name = cluster.local.node(k).name();
     let node = status.nodes.iter().find(|node| node.name == name);
     let node = node.context("the status does not contain the node")?;
     let shard = status.shards.iter().find(|known| known.id == shard);

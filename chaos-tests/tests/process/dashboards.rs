@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::backups::Backups;
 use roost_chaos_tests::recording_client::Witness;
-use roost_chaos_tests::test_cluster::{Lab, Setup, until, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, until, within};
 use roost_client::{SendOptions, Status};
 use serde_json::Value;
 use tokio::process::{Child, Command};
@@ -144,10 +144,11 @@ async fn alerts_fire_in_their_time() -> Result<()> {
 /// light load of every kind that the panels show, and answers every query.
 #[tokio::test]
 async fn every_query_finds_data() -> Result<()> {
-    let lab = Lab::start(Setup::nodes(3).toml("canary_interval_ms = 500").tls()).await?;
-    let prometheus = Prometheus::start(&lab).await?;
-    load(&lab).await?;
-    Backups::of(&lab)
+    let cluster =
+        TestCluster::start(Setup::nodes(3).toml("canary_interval_ms = 500").tls()).await?;
+    let prometheus = Prometheus::start(&cluster).await?;
+    load(&cluster).await?;
+    Backups::of(&cluster)
         .await?
         .run(&["backup"], &[])
         .await?
@@ -177,7 +178,7 @@ async fn every_query_finds_data() -> Result<()> {
         })
         .await?;
     }
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Names of metrics in the rules' expressions. Recorded series are included, because Prometheus runs the rules.
@@ -196,30 +197,30 @@ fn metrics_in(rules: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// Creates traffic: messages that are delivered and read, one that is refused, and a session that ends.
-async fn load(lab: &Lab) -> Result<()> {
-    let ann = lab.add_device(ANN, "phone").await?;
-    let bob = lab.add_device(BOB, "phone").await?;
-    let sender = Witness::connect(&lab.history, lab.anywhere(&ann).watch())?;
-    let listener = Witness::listen(&lab.history, lab.anywhere(&bob), None)?;
+/// Creates traffic: messages that are delivered and read, one that is rejected, and a session that ends.
+async fn load(cluster: &TestCluster) -> Result<()> {
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let bob = cluster.add_device(BOB, "phone").await?;
+    let sender = Witness::connect(&cluster.history, cluster.anywhere(&ann).watch())?;
+    let listener = Witness::listen(&cluster.history, cluster.anywhere(&bob), None)?;
     for number in 0..MESSAGES {
         let pending = sender
             .send(BOB, &format!("m-{number}"), "hello", None)
             .await?;
-        let answer = sender.answer(pending, LIMIT).await?;
+        let response = sender.answer(pending, LIMIT).await?;
         let came = listener.receive(1, LIMIT).await?;
         let last = came.last().context("no message arrived")?.cursor();
         listener.ack(last, LIMIT).await?;
         listener.mark_read(ANN, last, LIMIT).await?;
-        sender.wait_status(&answer, Status::Read, LIMIT).await?;
+        sender.wait_status(&response, Status::Read, LIMIT).await?;
     }
-    let refused = sender
+    let rejected = sender
         .client()
         .send("nobody", "hello", SendOptions::default())
         .await?
         .await?;
     ensure!(
-        !refused.is_accepted(),
+        !rejected.is_accepted(),
         "a message to an unknown account was accepted"
     );
     sender.close().await;
@@ -234,11 +235,11 @@ struct Prometheus {
 }
 
 impl Prometheus {
-    async fn start(lab: &Lab) -> Result<Self> {
-        let directory = lab.directory().join("prometheus");
+    async fn start(cluster: &TestCluster) -> Result<Self> {
+        let directory = cluster.directory().join("prometheus");
         fs::create_dir(&directory)?;
-        let targets: Vec<String> = lab
-            .cluster
+        let targets: Vec<String> = cluster
+            .local
             .nodes()
             .iter()
             .map(|node| node.http_address().to_string())
@@ -292,14 +293,14 @@ impl Prometheus {
         let mut ask = Command::new("promtool");
         ask.args(["query", "instant", &self.url, query])
             .kill_on_drop(true);
-        let answer = within(
+        let response = within(
             Duration::from_secs(10),
             "an answer from Prometheus",
             ask.output(),
         )
         .await??;
-        let error = String::from_utf8_lossy(&answer.stderr);
+        let error = String::from_utf8_lossy(&response.stderr);
         ensure!(!error.contains("parse error"), "{query}: {error}");
-        Ok(String::from_utf8_lossy(&answer.stdout).trim().to_owned())
+        Ok(String::from_utf8_lossy(&response.stdout).trim().to_owned())
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::recording_client::{Witness, drained};
-use roost_chaos_tests::test_cluster::{Lab, Setup, until};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, until};
 use roost_client::Credentials;
 use tokio::time::{Instant, sleep};
 
@@ -14,7 +14,7 @@ use crate::{ANN, BOB, LIMIT};
 
 const MESSAGES: usize = 20;
 const BODY_BYTES: usize = 8 << 10;
-/// Value of `storage.reclaim_ms` in this test. Logs are purged after a third of it, and deleted rows every sixth.
+/// Value of `storage.purge_deadline_ms` in this test. Logs are purged after a third of it, and deleted rows every sixth.
 const RECLAIM: Duration = Duration::from_secs(9);
 /// Pause between two searches through all files.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
@@ -30,32 +30,32 @@ const RECLAIMS_SEEN: f64 = 3.0;
 #[tokio::test]
 async fn bodies_are_in_no_file_once_every_device_has_them() -> Result<()> {
     let toml = format!("[storage]\nreclaim_ms = {}\n", RECLAIM.as_millis());
-    let mut lab = Lab::start(Setup::nodes(3).shards(4).alone().toml(toml)).await?;
-    let ann = lab.add_device(ANN, "phone").await?;
-    let phone = lab.add_device(BOB, "phone").await?;
-    let laptop = lab.add_device(BOB, "laptop").await?;
+    let mut cluster = TestCluster::start(Setup::nodes(3).shards(4).alone().toml(toml)).await?;
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let phone = cluster.add_device(BOB, "phone").await?;
+    let laptop = cluster.add_device(BOB, "laptop").await?;
     let bodies = random_bodies(MESSAGES, BODY_BYTES);
     let marks = Marks::of(&bodies);
-    let sender = Witness::connect(&lab.history, lab.anywhere(&ann))?;
-    lab.kill(AWAY).await?;
+    let sender = Witness::connect(&cluster.history, cluster.anywhere(&ann))?;
+    cluster.kill(AWAY).await?;
     sender.send_all(BOB, "m", &bodies, LIMIT).await?;
-    return_by_snapshot(&mut lab, &marks).await?;
+    return_by_snapshot(&mut cluster, &marks).await?;
 
-    take(&lab, &phone).await?;
+    take(&cluster, &phone).await?;
     for k in 1..=3 {
-        let count = "roost_storage_reclaim_latency_seconds_count";
-        let before = lab.metric(k, count).await?.unwrap_or_default();
+        let count = "roost_storage_purge_latency_seconds_count";
+        let before = cluster.metric(k, count).await?.unwrap_or_default();
         until(LIMIT, "removals of deleted rows", async || {
-            let ended = lab.metric(k, count).await?.unwrap_or_default();
+            let ended = cluster.metric(k, count).await?.unwrap_or_default();
             Ok((ended - before >= RECLAIMS_SEEN).then_some(()))
         })
         .await?;
     }
     ensure!(
-        lab.queued_entries(BOB).await? == MESSAGES as u64,
+        cluster.queued_entries(BOB).await? == MESSAGES as u64,
         "the laptop's entries were removed"
     );
-    for node in lab.cluster.nodes() {
+    for node in cluster.local.nodes() {
         let (_, found) = marks.find(&node.data_dir())?;
         ensure!(
             found.len() == MESSAGES,
@@ -65,19 +65,19 @@ async fn bodies_are_in_no_file_once_every_device_has_them() -> Result<()> {
         );
     }
 
-    let acknowledged = take(&lab, &laptop).await?;
-    gone_in_time(&marks, &lab.directory().join("cluster"), acknowledged).await?;
+    let acknowledged = take(&cluster, &laptop).await?;
+    gone_in_time(&marks, &cluster.directory().join("cluster"), acknowledged).await?;
     for device in [&phone, &laptop] {
-        drained(&lab.history, device);
+        drained(&cluster.history, device);
     }
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Starts the node once only the queues of the others hold the bodies, so that it gets them in a snapshot.
-async fn return_by_snapshot(lab: &mut Lab, marks: &Marks) -> Result<()> {
+async fn return_by_snapshot(cluster: &mut TestCluster, marks: &Marks) -> Result<()> {
     let others = || (1..=3).filter(|k| *k != AWAY);
     let log_bytes = async |k| {
-        let bytes = lab.metric(k, "roost_raft_log_bytes").await?;
+        let bytes = cluster.metric(k, "roost_raft_log_bytes").await?;
         anyhow::Ok(bytes.unwrap_or_default())
     };
     // The logs come first: for a moment the files may have each body once because only the log is written.
@@ -89,15 +89,16 @@ async fn return_by_snapshot(lab: &mut Lab, marks: &Marks) -> Result<()> {
     }
     for k in others() {
         until(LIMIT, "bodies only in the queue", async || {
-            let (places, _) = marks.find(&lab.cluster.node(k).data_dir())?;
+            let (places, _) = marks.find(&cluster.local.node(k).data_dir())?;
             let is_purged = log_bytes(k).await? < BODY_BYTES as f64;
             Ok((is_purged && places.len() == marks.len()).then_some(()))
         })
         .await?;
     }
-    lab.restart(AWAY).await?;
+    cluster.restart(AWAY).await?;
     until(LIMIT, "a snapshot with the bodies", async || {
-        let counted = async |name| anyhow::Ok(lab.metric(AWAY, name).await?.unwrap_or_default());
+        let counted =
+            async |name| anyhow::Ok(cluster.metric(AWAY, name).await?.unwrap_or_default());
         let installed = counted("roost_raft_installed_snapshots_total").await? > 0.0;
         let came = counted("roost_raft_received_snapshot_bytes_total").await?;
         Ok((installed && came >= (MESSAGES * BODY_BYTES) as f64).then_some(()))
@@ -136,8 +137,8 @@ async fn gone_in_time(marks: &Marks, files: &Path, acknowledged: Instant) -> Res
 }
 
 /// Receives and acknowledges everything. Returns the time of the commit.
-async fn take(lab: &Lab, device: &Credentials) -> Result<Instant> {
-    let witness = Witness::listen(&lab.history, lab.anywhere(device), None)?;
+async fn take(cluster: &TestCluster, device: &Credentials) -> Result<Instant> {
+    let witness = Witness::listen(&cluster.history, cluster.anywhere(device), None)?;
     let deliveries = witness.receive(MESSAGES, LIMIT).await?;
     let last = deliveries.last().context("no message arrived")?;
     witness.ack(last.cursor(), LIMIT).await?;

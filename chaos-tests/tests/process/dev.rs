@@ -79,15 +79,15 @@ async fn with_accounts(data_dir: &Path, base_port: u16, nodes: u16) -> Result<Cl
     Ok(cli)
 }
 
-async fn refused(mut command: Command) -> Result<String> {
+async fn rejected(mut command: Command) -> Result<String> {
     let output = within(LIMIT, "the end of roost dev", command.output()).await??;
     ensure!(!output.status.success(), "{output:?}");
     Ok(String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
 /// Goal: a newcomer's first steps work, and the cluster survives a crash of all processes. Method: start, add two accounts,
-/// send a message. A second `dev` on the same ports is refused, and the error names a port. Kill -9 of `dev` alone also ends
-/// its nodes. A restart with another number of shards is refused, and the next restart still has the message. A fresh
+/// send a message. A second `dev` on the same ports is rejected, and the error names a port. Kill -9 of `dev` alone also ends
+/// its nodes. A restart with another number of shards is rejected, and the next restart still has the message. A fresh
 /// cluster has no accounts, and a user with credentials of the old cluster is told to delete them.
 #[tokio::test]
 async fn dev_starts_dies_whole_and_goes_on() -> Result<()> {
@@ -101,7 +101,7 @@ async fn dev_starts_dies_whole_and_goes_on() -> Result<()> {
         .await?
         .expect(cli::OK)?;
 
-    let told = refused(dev(&directory.path().join("other"), base_port, &shards)?).await?;
+    let told = rejected(dev(&directory.path().join("other"), base_port, &shards)?).await?;
     let ports = (1..=3).flat_map(|k| [0, 100, 200, 250, 300, 400].map(|kind| base_port + kind + k));
     let mut ports = ports.map(|port| port.to_string());
     ensure!(
@@ -111,7 +111,7 @@ async fn dev_starts_dies_whole_and_goes_on() -> Result<()> {
 
     running.kill().await?;
     nodes_are_gone(base_port).await?;
-    let told = refused(dev(&data_dir, base_port, &["--shards", "8"])?).await?;
+    let told = rejected(dev(&data_dir, base_port, &["--shards", "8"])?).await?;
     ensure!(told.contains("shards"), "{told}");
 
     let mut running = start(&data_dir, base_port, &[]).await?;
@@ -125,7 +125,7 @@ async fn dev_starts_dies_whole_and_goes_on() -> Result<()> {
     let add = ["account", "add", ANN, "--device", "phone"];
     let old = cli.run(&add).await?.expect(cli::USAGE)?;
     let remove = ["account", "remove", ANN, "--device", "phone"];
-    let unknown = cli.run(&remove).await?.expect(cli::REFUSED)?;
+    let unknown = cli.run(&remove).await?.expect(cli::REJECTED)?;
     let file = cli.credentials_file(ANN, "phone");
     for told in [old.stderr, unknown.stderr] {
         ensure!(told.contains("delete") && file.exists(), "{told}");

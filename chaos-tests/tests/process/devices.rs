@@ -2,13 +2,13 @@
 
 use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::recording_client::{Witness, drained};
-use roost_chaos_tests::test_cluster::{Lab, Setup, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, within};
 use roost_client::{Credentials, Incoming, Status};
 
 use crate::{ANN, BOB, LIMIT};
 
-async fn take(lab: &Lab, device: &Credentials, count: usize) -> Result<()> {
-    let witness = Witness::listen(&lab.history, lab.anywhere(device), None)?;
+async fn take(cluster: &TestCluster, device: &Credentials, count: usize) -> Result<()> {
+    let witness = Witness::listen(&cluster.history, cluster.anywhere(device), None)?;
     let deliveries = witness.receive(count, LIMIT).await?;
     if let Some(last) = deliveries.last() {
         witness.ack(last.cursor(), LIMIT).await?;
@@ -22,53 +22,55 @@ async fn take(lab: &Lab, device: &Credentials, count: usize) -> Result<()> {
 /// queue's length after each step.
 #[tokio::test]
 async fn entries_stay_until_every_device_has_them() -> Result<()> {
-    let lab = Lab::start(Setup::nodes(1)).await?;
-    let ann = lab.add_device(ANN, "phone").await?;
-    let phone = lab.add_device(BOB, "phone").await?;
-    let laptop = lab.add_device(BOB, "laptop").await?;
-    let sender = Witness::connect(&lab.history, lab.anywhere(&ann).watch())?;
+    let cluster = TestCluster::start(Setup::nodes(1)).await?;
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let phone = cluster.add_device(BOB, "phone").await?;
+    let laptop = cluster.add_device(BOB, "laptop").await?;
+    let sender = Witness::connect(&cluster.history, cluster.anywhere(&ann).watch())?;
 
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for number in 1..=3 {
         let pending = sender
             .send(BOB, &format!("m-{number}"), "hello", None)
             .await?;
-        answers.push(sender.answer(pending, LIMIT).await?);
+        responses.push(sender.answer(pending, LIMIT).await?);
     }
-    take(&lab, &phone, 3).await?;
-    for answer in &answers {
-        let answer = sender.wait_status(answer, Status::Delivered, LIMIT).await?;
-        ensure!(answer.status == Status::Delivered, "{answer:?}");
+    take(&cluster, &phone, 3).await?;
+    for response in &responses {
+        let response = sender
+            .wait_status(response, Status::Delivered, LIMIT)
+            .await?;
+        ensure!(response.status == Status::Delivered, "{response:?}");
     }
     ensure!(
-        lab.queued_entries(BOB).await? == 3,
+        cluster.queued_entries(BOB).await? == 3,
         "the laptop's entries were removed"
     );
-    take(&lab, &laptop, 3).await?;
-    lab.wait_queued(BOB, 0).await?;
+    take(&cluster, &laptop, 3).await?;
+    cluster.wait_queued(BOB, 0).await?;
 
-    let tablet = lab.add_device(BOB, "tablet").await?;
+    let tablet = cluster.add_device(BOB, "tablet").await?;
     let pending = sender.send(BOB, "m-4", "hello", None).await?;
     sender.answer(pending, LIMIT).await?;
-    take(&lab, &phone, 1).await?;
-    take(&lab, &laptop, 1).await?;
+    take(&cluster, &phone, 1).await?;
+    take(&cluster, &laptop, 1).await?;
     ensure!(
-        lab.queued_entries(BOB).await? == 1,
+        cluster.queued_entries(BOB).await? == 1,
         "the tablet's entry was removed"
     );
-    lab.remove_device(&tablet).await?;
-    lab.wait_queued(BOB, 0).await?;
-    let late = Witness::listen(&lab.history, lab.anywhere(&tablet), None)?;
-    let refused = late.client().ended().await;
+    cluster.remove_device(&tablet).await?;
+    cluster.wait_queued(BOB, 0).await?;
+    let late = Witness::listen(&cluster.history, cluster.anywhere(&tablet), None)?;
+    let rejected = late.client().ended().await;
     ensure!(
-        matches!(refused, roost_client::Error::Unauthenticated(_)),
-        "{refused}"
+        matches!(rejected, roost_client::Error::Unauthenticated(_)),
+        "{rejected}"
     );
 
     for device in [&phone, &laptop] {
-        drained(&lab.history, device);
+        drained(&cluster.history, device);
     }
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Goal: what one device sends reaches the user's other device once and in order, although that device is away and the leader of
@@ -77,22 +79,26 @@ async fn entries_stay_until_every_device_has_them() -> Result<()> {
 #[tokio::test]
 async fn sent_messages_reach_the_users_other_device() -> Result<()> {
     const MESSAGES: usize = 100;
-    let mut lab = Lab::start(Setup::nodes(3)).await?;
-    let phone = lab.add_device(ANN, "phone").await?;
-    let laptop = lab.add_device(ANN, "laptop").await?;
-    lab.add_device(BOB, "phone").await?;
-    let sender = Witness::connect(&lab.history, lab.anywhere(&phone))?;
+    let mut cluster = TestCluster::start(Setup::nodes(3)).await?;
+    let phone = cluster.add_device(ANN, "phone").await?;
+    let laptop = cluster.add_device(ANN, "laptop").await?;
+    cluster.add_device(BOB, "phone").await?;
+    let sender = Witness::connect(&cluster.history, cluster.anywhere(&phone))?;
     let mut sent = Vec::new();
     for number in 1..=MESSAGES {
         let id = format!("m-{number}");
         let pending = sender.send(BOB, &id, "hello", None).await?;
-        let answer = sender.answer(pending, LIMIT).await?;
-        sent.push((id, answer.place));
+        let response = sender.answer(pending, LIMIT).await?;
+        sent.push((id, response.place));
     }
-    let leader = lab.leader_of(ANN).await?;
-    lab.kill(leader).await?;
+    let leader = cluster.leader_of(ANN).await?;
+    cluster.kill(leader).await?;
 
-    let back = Witness::listen(&lab.history, lab.through(leader % 3 + 1, &laptop), None)?;
+    let back = Witness::listen(
+        &cluster.history,
+        cluster.through(leader % 3 + 1, &laptop),
+        None,
+    )?;
     let mut copies = Vec::new();
     let arrival = async {
         loop {
@@ -103,7 +109,7 @@ async fn sent_messages_reach_the_users_other_device() -> Result<()> {
             ensure!(copy.envelope.to == BOB, "{copy:?}");
             copies.push((
                 copy.envelope.id.clone(),
-                copy.envelope.place.map(Into::into),
+                copy.envelope.message_ref.map(Into::into),
             ));
             if copies.len() == MESSAGES {
                 return Ok(copy.cursor());
@@ -113,8 +119,8 @@ async fn sent_messages_reach_the_users_other_device() -> Result<()> {
     let last = within(LIMIT, "the copies", arrival).await??;
     ensure!(copies == sent, "{copies:?}");
     back.ack(last, LIMIT).await?;
-    lab.wait_queued(ANN, 0).await?;
-    lab.pass().await
+    cluster.wait_queued(ANN, 0).await?;
+    cluster.pass().await
 }
 
 /// Goal: a stolen device that is removed is disconnected from every node, whatever its sessions do and whichever node leads.
@@ -122,25 +128,25 @@ async fn sent_messages_reach_the_users_other_device() -> Result<()> {
 /// after the removal. Every client must end for good, so that none of its messages is accepted any more.
 #[tokio::test]
 async fn a_removed_device_is_out_at_every_node() -> Result<()> {
-    let mut lab = Lab::start(Setup::nodes(3)).await?;
-    lab.add_device(BOB, "phone").await?;
+    let mut cluster = TestCluster::start(Setup::nodes(3)).await?;
+    cluster.add_device(BOB, "phone").await?;
     for leader_dies in [false, true] {
-        let stolen = lab.add_device(ANN, "stolen").await?;
+        let stolen = cluster.add_device(ANN, "stolen").await?;
         let mut sessions = Vec::new();
         for k in 1..=3 {
-            let watching = lab.through(k, &stolen).watch();
-            for options in [lab.through(k, &stolen), watching] {
-                let witness = Witness::connect(&lab.history, options)?;
+            let watching = cluster.through(k, &stolen).watch();
+            for options in [cluster.through(k, &stolen), watching] {
+                let witness = Witness::connect(&cluster.history, options)?;
                 let id = format!("{leader_dies}-{}", sessions.len());
                 let pending = witness.send(BOB, &id, "mine", None).await?;
                 ensure!(witness.answer(pending, LIMIT).await?.is_accepted());
                 sessions.push((k, witness));
             }
         }
-        let leader = lab.leader_of(ANN).await?;
-        lab.remove_device(&stolen).await?;
+        let leader = cluster.leader_of(ANN).await?;
+        cluster.remove_device(&stolen).await?;
         if leader_dies {
-            lab.kill(leader).await?;
+            cluster.kill(leader).await?;
             // Each client of the device knows only one node.
             sessions.retain(|(k, _)| *k != leader);
         }
@@ -150,5 +156,5 @@ async fn a_removed_device_is_out_at_every_node() -> Result<()> {
             ensure!(is_out, "through node {k}: {ended}");
         }
     }
-    lab.pass().await
+    cluster.pass().await
 }

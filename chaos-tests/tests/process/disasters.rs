@@ -16,7 +16,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{Rng as _, SeedableRng as _};
 use roost_chaos_tests::backups::Backups;
-use roost_chaos_tests::test_cluster::{Lab, Setup, until, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, until, within};
 use roost_chaos_tests::{cli, test_cluster};
 use roost_client::wire::accounts::ChangeGroupRequest;
 use roost_client::{
@@ -65,7 +65,7 @@ struct Repository {
 }
 
 struct World {
-    lab: Lab,
+    cluster: TestCluster,
     chance: StdRng,
     repositories: Vec<Repository>,
     /// Ann writes to Bob and to a group, which Carol joins and leaves.
@@ -101,20 +101,21 @@ async fn no_sequence_of_accidents_loses_the_last_backup_or_a_delivered_message()
         done.with_context(|| format!("PROPTEST_RNG_SEED={seed}, step {number}: {step:?}"))?;
     }
     world.check_delivery().await?;
-    world.lab.forget().await
+    world.cluster.forget().await
 }
 
 impl World {
     async fn new(seed: u64) -> Result<Self> {
-        let mut lab = Lab::prepare(Setup::nodes(3).shards(2), |config| config.founders(1))?;
-        lab.restart(1).await?;
+        let mut cluster =
+            TestCluster::prepare(Setup::nodes(3).shards(2), |config| config.founders(1))?;
+        cluster.restart(1).await?;
         let mut devices = Vec::new();
         for user in [ANN, BOB, CAROL] {
-            devices.push(lab.add_device(user, "phone").await?);
+            devices.push(cluster.add_device(user, "phone").await?);
         }
         let options = |device| Options {
             backoff_max: Duration::from_millis(200),
-            ..lab.anywhere(device)
+            ..cluster.anywhere(device)
         };
         let (seen, mut tasks) = (Arc::default(), JoinSet::new());
         let is_awake = watch::Sender::new(true);
@@ -135,13 +136,13 @@ impl World {
             watch: true,
             ..options(&devices[0])
         })?);
-        let group = account(&lab, &devices[0])?
+        let group = account(&cluster, &devices[0])?
             .create_group("Team", vec![BOB.to_owned()])
             .await?;
         let mut repositories = Vec::new();
         for _ in 0..2 {
             repositories.push(Repository {
-                backups: Backups::of(&lab).await?,
+                backups: Backups::of(&cluster).await?,
                 contents: BTreeMap::new(),
                 last_good: None,
             });
@@ -157,7 +158,7 @@ impl World {
             durable: Durable::default(),
             sent: 0,
             tasks,
-            lab,
+            cluster,
         };
         for at in 0..2 {
             world.traffic().await?;
@@ -204,7 +205,7 @@ impl World {
             &mut change.remove
         }
         .push(CAROL.to_owned());
-        account(&self.lab, &self.ann.0)?
+        account(&self.cluster, &self.ann.0)?
             .change_group(change)
             .await?;
         for _ in 0..self.chance.random_range(2..8) {
@@ -215,7 +216,7 @@ impl World {
         if self.chance.random_bool(0.3) {
             self.durable
                 .files
-                .push(upload(&self.lab, &self.ann.0, FILE_BYTES).await?);
+                .push(upload(&self.cluster, &self.ann.0, FILE_BYTES).await?);
         }
         Ok(())
     }
@@ -230,16 +231,16 @@ impl World {
                 .await?
                 .await
         };
-        let answer = within(LIMIT, "an answer", sent).await??;
-        ensure!(answer.is_accepted(), "{answer:?}");
+        let response = within(LIMIT, "an answer", sent).await??;
+        ensure!(response.is_accepted(), "{response:?}");
         let ticks: Vec<_> = recipients
             .iter()
             .map(|user| (*user, text.clone()))
             .collect();
         let seen = Arc::clone(&self.seen);
         self.tasks.spawn(async move {
-            let status = client.wait_status(&answer, Status::Delivered).await;
-            if status.is_ok_and(|answer| answer.status == Status::Delivered) {
+            let status = client.wait_status(&response, Status::Delivered).await;
+            if status.is_ok_and(|response| response.status == Status::Delivered) {
                 seen.lock()
                     .expect("no holder panics")
                     .reported
@@ -283,7 +284,7 @@ impl World {
             // Damage has hit the only backup.
             return self.backup(at).await;
         };
-        restore(&mut self.lab, &repository.backups, &["--backup", name]).await?;
+        restore(&mut self.cluster, &repository.backups, &["--backup", name]).await?;
         self.durable = repository.contents[name].clone();
         Ok(())
     }
@@ -291,24 +292,24 @@ impl World {
     /// Grows the cluster, lets node 1 fall behind, and then loses the other two.
     async fn recover(&mut self) -> Result<()> {
         for k in 2..=3 {
-            self.lab.restart(k).await?;
+            self.cluster.restart(k).await?;
         }
-        let lab = &self.lab;
+        let cluster = &self.cluster;
         let has_grown = async || {
-            let is_still = lab
+            let is_still = cluster
                 .admin()?
                 .status()
                 .await
                 .is_ok_and(|it| it.moves.is_empty());
-            Ok((is_still && lab.has_replicas(3).await?).then_some(()))
+            Ok((is_still && cluster.has_replicas(3).await?).then_some(()))
         };
         until(LIMIT, "three replicas", has_grown).await?;
-        self.lab.kill(1).await?;
+        self.cluster.kill(1).await?;
         let durable = self.durable.clone();
         self.traffic().await?;
         self.durable = durable;
-        self.lab.cluster.kill_all().await?;
-        self.lab.cluster.node_mut(1).start()?;
+        self.cluster.local.kill_all().await?;
+        self.cluster.local.node_mut(1).start()?;
         let roost = &self.repositories[0].backups.cli;
         let words = [
             "shard",
@@ -322,7 +323,7 @@ impl World {
             Ok(roost.run(&words).await?.expect(cli::OK).ok())
         })
         .await?;
-        Ok(self.lab.cluster.node_mut(1).wait_ready().await?)
+        Ok(self.cluster.local.node_mut(1).wait_ready().await?)
     }
 
     /// Only damage may take the last good backup away without a newer one.
@@ -346,7 +347,9 @@ impl World {
     /// New messages reach Bob and every listed member, and so does all that the cluster must have.
     async fn check_delivery(&mut self) -> Result<()> {
         self.is_awake.send_replace(true);
-        let group = account(&self.lab, &self.ann.0)?.group(&self.group).await?;
+        let group = account(&self.cluster, &self.ann.0)?
+            .group(&self.group)
+            .await?;
         let is_member = |user: &&str| {
             group
                 .members
@@ -372,9 +375,9 @@ impl World {
         }
         // A download releases the file.
         for file in &std::mem::take(&mut self.durable.files) {
-            let bob = account(&self.lab, &self.bob)?;
+            let bob = account(&self.cluster, &self.bob)?;
             let saved = bob
-                .download(ANN, file, self.lab.directory(), |_, _| ())
+                .download(ANN, file, self.cluster.directory(), |_, _| ())
                 .await?;
             ensure!(
                 fs::read(&saved)? == content(FILE_BYTES),

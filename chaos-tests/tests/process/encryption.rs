@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
 use roost_chaos_tests::cli::{self, Cli};
 use roost_chaos_tests::recording_client::{Witness, drained};
-use roost_chaos_tests::test_cluster::{Certificate, Lab, Setup, until, within};
+use roost_chaos_tests::test_cluster::{Certificate, Setup, TestCluster, until, within};
 use roost_client::{Client, Credentials, Options, Trust};
 
 use crate::dev::start;
@@ -43,36 +43,40 @@ async fn connect(device: &Credentials, server: String, trust: Trust) -> Result<S
 /// client with the right certificate, one with another, one without TLS, and one with TLS at a port without it.
 #[tokio::test]
 async fn clients_check_the_certificate() -> Result<()> {
-    let lab = Lab::start(Setup::nodes(1).tls()).await?;
-    let ann = lab.add_device(ANN, "phone").await?;
-    let bob = lab.add_device(BOB, "phone").await?;
-    let sender = Witness::connect(&lab.history, lab.anywhere(&ann))?;
+    let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let bob = cluster.add_device(BOB, "phone").await?;
+    let sender = Witness::connect(&cluster.history, cluster.anywhere(&ann))?;
     let pending = sender.send(BOB, "m-1", "encrypted", None).await?;
-    let answer = sender.answer(pending, LIMIT).await?;
-    ensure!(answer.is_accepted(), "{answer:?}");
-    let listener = Witness::listen(&lab.history, lab.anywhere(&bob), None)?;
+    let response = sender.answer(pending, LIMIT).await?;
+    ensure!(response.is_accepted(), "{response:?}");
+    let listener = Witness::listen(&cluster.history, cluster.anywhere(&bob), None)?;
     listener.receive(1, LIMIT).await?;
-    drained(&lab.history, &bob);
+    drained(&cluster.history, &bob);
 
-    let elsewhere = lab.directory().join("elsewhere");
+    let elsewhere = cluster.directory().join("elsewhere");
     fs::create_dir(&elsewhere)?;
     let other = Trust::File(Certificate::make(&elsewhere, 90)?.certificate);
-    let node = lab.cluster.node(1);
+    let node = cluster.local.node(1);
     let (client, http) = (node.client_address(), node.http_address());
     for (server, trust, expected) in [
-        (format!("https://{client}"), lab.trust(), "ok"),
+        (format!("https://{client}"), cluster.trust(), "ok"),
         (
             format!("https://{client}"),
             other,
             "invalid peer certificate",
         ),
         (format!("http://{client}"), Trust::System, "needs TLS"),
-        (format!("https://{http}"), lab.trust(), "does not use TLS"),
+        (
+            format!("https://{http}"),
+            cluster.trust(),
+            "does not use TLS",
+        ),
     ] {
         let told = connect(&ann, server.clone(), trust).await?;
         ensure!(told.contains(expected), "{server}: {told}");
     }
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Goal: a renewed certificate is used without a restart, and sessions continue. Method: replace the files, and connect with a
@@ -80,71 +84,71 @@ async fn clients_check_the_certificate() -> Result<()> {
 #[tokio::test]
 async fn a_renewed_certificate_is_served() -> Result<()> {
     const EXPIRY: &str = "roost_node_certificate_expiry_timestamp_seconds";
-    let lab = Lab::start(Setup::nodes(1).tls()).await?;
-    let ann = lab.add_device(ANN, "phone").await?;
-    lab.add_device(BOB, "phone").await?;
-    let sender = Witness::connect(&lab.history, lab.anywhere(&ann))?;
+    let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
+    let ann = cluster.add_device(ANN, "phone").await?;
+    cluster.add_device(BOB, "phone").await?;
+    let sender = Witness::connect(&cluster.history, cluster.anywhere(&ann))?;
     sender.client().ready().await?;
-    let old = lab.metric(1, EXPIRY).await?.context("no expiry")?;
+    let old = cluster.metric(1, EXPIRY).await?.context("no expiry")?;
 
-    Certificate::make(lab.directory(), 180)?;
-    let url = lab.cluster.node(1).client_url();
+    Certificate::make(cluster.directory(), 180)?;
+    let url = cluster.local.node(1).client_url();
     until(RENEWED_WITHIN, "the new certificate", async || {
-        let told = connect(&ann, url.clone(), lab.trust()).await?;
+        let told = connect(&ann, url.clone(), cluster.trust()).await?;
         Ok((told == "ok").then_some(()))
     })
     .await?;
     until(LIMIT, "the new expiry", async || {
-        let new = lab.metric(1, EXPIRY).await?;
+        let new = cluster.metric(1, EXPIRY).await?;
         Ok(new.filter(|new| *new > old))
     })
     .await?;
     let pending = sender.send(BOB, "m-1", "still here", None).await?;
-    let answer = sender.answer(pending, LIMIT).await?;
-    ensure!(answer.is_accepted(), "{answer:?}");
-    lab.pass().await
+    let response = sender.answer(pending, LIMIT).await?;
+    ensure!(response.is_accepted(), "{response:?}");
+    cluster.pass().await
 }
 
 /// Goal: a node with another token is not admitted, although it belongs to the cluster, and says why. Method: start node 3 again
 /// with another token, then with the right one.
 #[tokio::test]
 async fn a_node_with_another_token_is_not_admitted() -> Result<()> {
-    let mut lab = Lab::start(Setup::nodes(3).toml(tokens(&[OLD]))).await?;
-    lab.kill(3).await?;
-    lab.cluster.node_mut(3).overrides_mut().toml = tokens(&[NEW]);
-    lab.cluster.node_mut(3).start()?;
+    let mut cluster = TestCluster::start(Setup::nodes(3).toml(tokens(&[OLD]))).await?;
+    cluster.kill(3).await?;
+    cluster.local.node_mut(3).overrides_mut().toml = tokens(&[NEW]);
+    cluster.local.node_mut(3).start()?;
     until(LIMIT, "the reason in the log of node 3", async || {
-        let log = lab.log(3)?;
+        let log = cluster.log(3)?;
         Ok(log
             .contains("does not accept the other's token")
             .then_some(()))
     })
     .await?;
-    let ready = lab.cluster.node(3).get("/readyz").await?;
+    let ready = cluster.local.node(3).get("/readyz").await?;
     ensure!(ready.status == 503, "node 3 is ready: {}", ready.body);
 
-    lab.kill(3).await?;
-    lab.cluster.node_mut(3).overrides_mut().toml = String::new();
-    lab.restart(3).await?;
-    lab.pass().await
+    cluster.kill(3).await?;
+    cluster.local.node_mut(3).overrides_mut().toml = String::new();
+    cluster.restart(3).await?;
+    cluster.pass().await
 }
 
 /// Goal: the token is changed without an interruption. Method: three rolling restarts under load: add the new token, use it,
 /// drop the old one. Every message must be accepted and arrive once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_token_is_changed_by_rolling_restarts() -> Result<()> {
-    let mut lab = Lab::start(Setup::nodes(3).toml(tokens(&[OLD])).alone()).await?;
-    let ann = lab.add_device(ANN, "phone").await?;
+    let mut cluster = TestCluster::start(Setup::nodes(3).toml(tokens(&[OLD])).alone()).await?;
+    let ann = cluster.add_device(ANN, "phone").await?;
     let listeners = [
-        lab.add_device(BOB, "phone").await?,
-        lab.add_device(CAROL, "phone").await?,
+        cluster.add_device(BOB, "phone").await?,
+        cluster.add_device(CAROL, "phone").await?,
     ];
     let load = Load::default();
-    let sender = Witness::connect(&lab.history, lab.anywhere(&ann))?;
+    let sender = Witness::connect(&cluster.history, cluster.anywhere(&ann))?;
     let totals = [(); 2].map(|()| tokio::sync::watch::Sender::new(None));
     let mut receiving = Vec::new();
     for (device, total) in listeners.iter().zip(&totals) {
-        let witness = Witness::listen(&lab.history, lab.anywhere(device), None)?;
+        let witness = Witness::listen(&cluster.history, cluster.anywhere(device), None)?;
         receiving.push(receive(witness, total.subscribe()));
     }
     let sending = async {
@@ -158,12 +162,12 @@ async fn the_token_is_changed_by_rolling_restarts() -> Result<()> {
         for step in [&[OLD, NEW][..], &[NEW, OLD], &[NEW]] {
             for k in 1..=3 {
                 load.wait_accepted(BETWEEN).await?;
-                lab.fault(format!("node {k} restarts with {} tokens", step.len()));
-                let node = lab.cluster.node_mut(k);
+                cluster.fault(format!("node {k} restarts with {} tokens", step.len()));
+                let node = cluster.local.node_mut(k);
                 let ended = node.terminate(GRACE).await?;
                 ensure!(ended.success(), "node {k}: {ended}");
                 node.overrides_mut().toml = tokens(step);
-                lab.restart(k).await?;
+                cluster.restart(k).await?;
             }
         }
         load.wait_accepted(BETWEEN).await?;
@@ -173,9 +177,9 @@ async fn the_token_is_changed_by_rolling_restarts() -> Result<()> {
     let all = async { futures::try_join!(sending, try_join_all(receiving), restarts) };
     within(8 * LIMIT, "the load and nine restarts", all).await??;
     for device in &listeners {
-        drained(&lab.history, device);
+        drained(&cluster.history, device);
     }
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Goal: TLS can be tried on one host. Method: `roost dev --tls`, and a message through the command line.

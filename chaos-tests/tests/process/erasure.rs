@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
 use roost_chaos_tests::history::Event;
 use roost_chaos_tests::recording_client::{Witness, drained};
-use roost_chaos_tests::test_cluster::{Lab, Setup, device, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, device, within};
 use roost_client::{Options, Status};
 use tokio::time::{Instant, sleep};
 
@@ -19,7 +19,7 @@ use crate::file_search::files;
 /// The numbers have no common prefix: table files shorten a key that begins like the one before it.
 const ERASED: &str = "+4915112345678";
 const OTHER: &str = "+33698765432";
-/// Value of `storage.reclaim_ms` in this test.
+/// Value of `storage.purge_deadline_ms` in this test.
 const RECLAIM: Duration = Duration::from_secs(9);
 /// Pause between two searches through all files.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
@@ -33,15 +33,15 @@ const LIST_OF_FILES: &str = "MANIFEST";
 #[tokio::test]
 async fn no_file_names_an_erased_user() -> Result<()> {
     let toml = format!("[storage]\nreclaim_ms = {}\n", RECLAIM.as_millis());
-    let mut lab = Lab::start(Setup::nodes(3).shards(4).alone().toml(toml)).await?;
-    let erased = lab.add_device(ERASED, "phone").await?;
-    let other = lab.add_device(OTHER, "phone").await?;
+    let mut cluster = TestCluster::start(Setup::nodes(3).shards(4).alone().toml(toml)).await?;
+    let erased = cluster.add_device(ERASED, "phone").await?;
+    let other = cluster.add_device(OTHER, "phone").await?;
     let listen = |credentials| {
         let options = Options {
             watch: true,
-            ..lab.anywhere(credentials)
+            ..cluster.anywhere(credentials)
         };
-        Witness::listen(&lab.history, options, None)
+        Witness::listen(&cluster.history, options, None)
     };
     let (one, two) = (listen(&erased)?, listen(&other)?);
     exchange(&one, &two, ERASED, OTHER).await?;
@@ -50,9 +50,9 @@ async fn no_file_names_an_erased_user() -> Result<()> {
         witness.close().await;
     }
     for credentials in [&erased, &other] {
-        drained(&lab.history, credentials);
+        drained(&cluster.history, credentials);
     }
-    for node in lab.cluster.nodes() {
+    for node in cluster.local.nodes() {
         ensure!(
             !naming(&node.data_dir())?.is_empty(),
             "no file of {} names the user before the removal, so the search proves nothing",
@@ -61,30 +61,32 @@ async fn no_file_names_an_erased_user() -> Result<()> {
     }
 
     let device = device(&erased);
-    lab.history.record(Event::DeviceRemoved { device });
-    lab.admin()?.remove_account(ERASED).await?;
-    gone_in_time(&lab, Instant::now()).await?;
+    cluster.history.record(Event::DeviceRemoved { device });
+    cluster.admin()?.remove_account(ERASED).await?;
+    gone_in_time(&cluster, Instant::now()).await?;
 
     for k in 1..=3 {
-        lab.kill(k).await?;
-        lab.restart(k).await?;
-        let found = naming(&lab.cluster.node(k).data_dir())?;
+        cluster.kill(k).await?;
+        cluster.restart(k).await?;
+        let found = naming(&cluster.local.node(k).data_dir())?;
         ensure!(found.is_empty(), "after a restart {found:?} name the user");
     }
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Sends a message, which is received, acknowledged and marked as read. The sender acknowledges the receipts.
 async fn exchange(sender: &Witness, receiver: &Witness, from: &str, to: &str) -> Result<()> {
     let mut receipts = sender.client().receipts();
-    let answers = sender
+    let responses = sender
         .send_all(to, "m", &[b"hello".to_vec()], LIMIT)
         .await?;
     let received = receiver.receive(1, LIMIT).await?;
     let cursor = received.last().context("no message arrived")?.cursor();
     receiver.ack(cursor, LIMIT).await?;
     receiver.mark_read(from, cursor, LIMIT).await?;
-    sender.wait_status(&answers[0], Status::Read, LIMIT).await?;
+    sender
+        .wait_status(&responses[0], Status::Read, LIMIT)
+        .await?;
     loop {
         let receipt = within(LIMIT, "a read receipt", receipts.next()).await?;
         let receipt = receipt.context("the client has ended")??;
@@ -96,11 +98,11 @@ async fn exchange(sender: &Witness, receiver: &Witness, from: &str, to: &str) ->
 }
 
 /// Waits until no file names the user. A search that begins after the bound must find none.
-async fn gone_in_time(lab: &Lab, removed: Instant) -> Result<()> {
+async fn gone_in_time(cluster: &TestCluster, removed: Instant) -> Result<()> {
     loop {
         let begun = removed.elapsed();
         let mut found = Vec::new();
-        for node in lab.cluster.nodes() {
+        for node in cluster.local.nodes() {
             found.extend(naming(&node.data_dir())?);
         }
         found.retain(|file| !is_list_of_files(file));

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::recording_client::Witness;
-use roost_chaos_tests::test_cluster::{Lab, Setup, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, within};
 use roost_client::Trust;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -40,16 +40,21 @@ pub(crate) fn project() -> PathBuf {
 #[tokio::test]
 async fn the_python_examples_send_listen_and_call() -> Result<()> {
     let python = Python::prepare().await?;
-    let lab = Lab::start(Setup::nodes(1).tls()).await?;
-    let server = lab.cluster.node(1).client_url();
-    let Trust::File(certificate) = lab.trust() else {
+    let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
+    let server = cluster.local.node(1).client_url();
+    let Trust::File(certificate) = cluster.trust() else {
         anyhow::bail!("the node has no certificate");
     };
     let certificate = certificate.to_str().context("the path is no UTF-8")?;
     let trusted = [&*server, "--ca", certificate];
     let mut files = Vec::new();
     for user in [ANN, BOB] {
-        files.push(lab.add_device(user, "phone").await?.save(lab.directory())?);
+        files.push(
+            cluster
+                .add_device(user, "phone")
+                .await?
+                .save(cluster.directory())?,
+        );
     }
     let [ann, bob] = &files[..] else {
         anyhow::bail!("two files were saved");
@@ -66,7 +71,7 @@ async fn the_python_examples_send_listen_and_call() -> Result<()> {
         entry(2, "m-2", "How are you?"),
     ];
     ensure!(came == wanted, "{came:?}");
-    lab.wait_queued(BOB, 0).await?;
+    cluster.wait_queued(BOB, 0).await?;
 
     let call = async |words: &[&str]| {
         let words = [&trusted, words].concat();
@@ -76,8 +81,8 @@ async fn the_python_examples_send_listen_and_call() -> Result<()> {
     ensure!(listed.contains("roost.v1.Messaging/Session"), "{listed}");
     let health = call(&["grpc.health.v1.Health/Check"]).await?;
     ensure!(health.contains("SERVING"), "{health}");
-    let header = format!("authorization: Bearer {}", lab.cluster.admin_token()?);
-    let admin = lab.cluster.node(1).admin_address().to_string();
+    let header = format!("authorization: Bearer {}", cluster.local.admin_token()?);
+    let admin = cluster.local.node(1).admin_address().to_string();
     let status = [&admin, "roost.admin.v1.Admin/Status", "{}", "-H", &header];
     let status = python.run("docs/examples/call.py", &status).await?;
     ensure!(status.contains("cluster_id"), "{status}");
@@ -87,28 +92,33 @@ async fn the_python_examples_send_listen_and_call() -> Result<()> {
         session.contains("welcome") && session.contains("STATUS_ACCEPTED"),
         "{session}"
     );
-    lab.wait_queued(BOB, 1).await?;
-    lab.pass().await
+    cluster.wait_queued(BOB, 1).await?;
+    cluster.pass().await
 }
 
 /// Goal: the JavaScript example works over TLS. Method: Ann's client sends a message to Bob's and waits for two ticks.
 #[tokio::test]
 async fn the_javascript_example_sends_and_listens() -> Result<()> {
     let modules = javascript_modules().await?;
-    let lab = Lab::start(Setup::nodes(1).tls()).await?;
-    let Trust::File(certificate) = lab.trust() else {
+    let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
+    let Trust::File(certificate) = cluster.trust() else {
         anyhow::bail!("the node has no certificate");
     };
     let mut files = Vec::new();
     for user in [ANN, BOB] {
-        files.push(lab.add_device(user, "phone").await?.save(lab.directory())?);
+        files.push(
+            cluster
+                .add_device(user, "phone")
+                .await?
+                .save(cluster.directory())?,
+        );
     }
     let client = async |credentials: &Path, words: &[&str]| {
         let mut client = Command::new("node");
         client
             .env("ROOST_MODULES", &modules)
             .arg("docs/examples/send_and_listen.mjs")
-            .args(["--server", &lab.cluster.node(1).client_url(), "--ca"])
+            .args(["--server", &cluster.local.node(1).client_url(), "--ca"])
             .arg(&certificate)
             .arg("--credentials")
             .arg(credentials)
@@ -129,8 +139,8 @@ async fn the_javascript_example_sends_and_listens() -> Result<()> {
         matches!(&came[..], [entry] if entry["from"] == ANN && entry["body"] == "Good morning"),
         "{came:?}"
     );
-    lab.wait_queued(BOB, 0).await?;
-    lab.pass().await
+    cluster.wait_queued(BOB, 0).await?;
+    cluster.pass().await
 }
 
 /// Goal: the example client, which people copy, sees each message once although its node dies, and then ends. Found: an
@@ -140,16 +150,16 @@ async fn the_javascript_example_sends_and_listens() -> Result<()> {
 async fn the_python_client_goes_on_at_another_node() -> Result<()> {
     const HALF: usize = 500;
     let python = Python::prepare().await?;
-    let mut lab = Lab::start(Setup::nodes(3)).await?;
-    let ann = lab.add_device(ANN, "phone").await?;
-    let bob = lab.add_device(BOB, "phone").await?;
-    let sender = Witness::connect(&lab.history, lab.through(2, &ann))?;
+    let mut cluster = TestCluster::start(Setup::nodes(3)).await?;
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let bob = cluster.add_device(BOB, "phone").await?;
+    let sender = Witness::connect(&cluster.history, cluster.through(2, &ann))?;
     let bodies = vec![b"hello".to_vec(); HALF];
     sender.send_all(BOB, "before", &bodies, LIMIT).await?;
 
     // The client connects to the first server in its list.
-    let servers: Vec<String> = lab.cluster.client_urls();
-    let credentials = bob.save(lab.directory())?;
+    let servers: Vec<String> = cluster.local.client_urls();
+    let credentials = bob.save(cluster.directory())?;
     let count = (2 * HALF).to_string();
     let mut listener = python
         .command("docs/examples/send_and_listen.py")
@@ -170,7 +180,7 @@ async fn the_python_client_goes_on_at_another_node() -> Result<()> {
             let line: Value = serde_json::from_str(&line)?;
             seqs.push(line["seq"].as_u64().with_context(|| line.to_string())?);
             if seqs.len() == 1 {
-                lab.kill(1).await?;
+                cluster.kill(1).await?;
                 sender.send_all(BOB, "after", &bodies, LIMIT).await?;
             }
         }
@@ -179,8 +189,8 @@ async fn the_python_client_goes_on_at_another_node() -> Result<()> {
     let status = within(2 * LIMIT, "the end of the client", listening).await??;
     ensure!(status.success(), "{status} after {} messages", seqs.len());
     ensure!(seqs.iter().copied().eq(1..=2 * HALF as u64), "{seqs:?}");
-    lab.wait_queued(BOB, 0).await?;
-    lab.pass().await
+    cluster.wait_queued(BOB, 0).await?;
+    cluster.pass().await
 }
 
 /// The frames of a session that sends one message, as JSON.
@@ -191,7 +201,7 @@ fn session_by_hand(credentials: &Path) -> Result<[String; 2]> {
     });
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis();
     let send = json!({
-        "id": "try-1", "to": BOB, "chain": 7, "position": 1, "kind": "KIND_TEXT", "body": "aGVsbG8=",
+        "id": "try-1", "to": BOB, "producer_id": 7, "position": 1, "kind": "KIND_TEXT", "body": "aGVsbG8=",
         "sent_at_ms": u64::try_from(now)?,
     });
     Ok([

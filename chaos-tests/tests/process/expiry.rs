@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use roost_chaos_tests::recording_client::{Witness, drained};
-use roost_chaos_tests::test_cluster::{Lab, Setup};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster};
 use roost_client::{Incoming, Status};
 
 use crate::{ANN, BOB, LIMIT};
@@ -13,26 +13,26 @@ use crate::{ANN, BOB, LIMIT};
 /// messages to an offline user, the second with a time to live of one second. Wait for its *expired* receipt, then listen.
 #[tokio::test]
 async fn an_expired_message_is_told_to_both_sides() -> Result<()> {
-    let lab = Lab::start(Setup::nodes(1)).await?;
-    let ann = lab.add_device(ANN, "phone").await?;
-    let bob = lab.add_device(BOB, "phone").await?;
-    let sender = Witness::connect(&lab.history, lab.anywhere(&ann).watch())?;
-    let mut answers = Vec::new();
+    let cluster = TestCluster::start(Setup::nodes(1)).await?;
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let bob = cluster.add_device(BOB, "phone").await?;
+    let sender = Witness::connect(&cluster.history, cluster.anywhere(&ann).watch())?;
+    let mut responses = Vec::new();
     for (id, ttl) in [
         ("a", None),
         ("short", Some(Duration::from_secs(1))),
         ("b", None),
     ] {
         let pending = sender.send(BOB, id, id, ttl).await?;
-        answers.push(sender.answer(pending, LIMIT).await?);
+        responses.push(sender.answer(pending, LIMIT).await?);
     }
     let expired = sender
-        .wait_status(&answers[1], Status::Delivered, LIMIT)
+        .wait_status(&responses[1], Status::Delivered, LIMIT)
         .await?;
     ensure!(expired.status == Status::Expired, "{expired:?}");
-    lab.wait_queued(BOB, 2).await?;
+    cluster.wait_queued(BOB, 2).await?;
 
-    let listener = Witness::listen(&lab.history, lab.anywhere(&bob), None)?;
+    let listener = Witness::listen(&cluster.history, cluster.anywhere(&bob), None)?;
     let (mut ids, mut skipped) = (Vec::new(), Vec::new());
     while ids.len() < 2 {
         match roost_chaos_tests::test_cluster::within(LIMIT, "an entry", listener.next()).await? {
@@ -45,6 +45,6 @@ async fn an_expired_message_is_told_to_both_sides() -> Result<()> {
         ids == ["a", "b"] && skipped == [(2, 2)],
         "{ids:?}, skipped {skipped:?}"
     );
-    drained(&lab.history, &bob);
-    lab.pass().await
+    drained(&cluster.history, &bob);
+    cluster.pass().await
 }

@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use prost::Message as _;
-use roost_chaos_tests::test_cluster::{Lab, Setup, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, within};
 use roost_proto::v1::server_frame::Frame;
 use roost_proto::v1::{self, ClientFrame, Code, ServerFrame, client_frame};
 use tonic::codegen::http::uri::PathAndQuery;
@@ -41,12 +41,12 @@ fn later(frame: client_frame::Frame) -> Result<LaterFrame> {
     Ok(frame)
 }
 
-/// Goal: unknown fields are ignored, a message of an unknown kind is refused and holds up no other, and an unknown frame ends the session
+/// Goal: unknown fields are ignored, a message of an unknown kind is rejected and holds up no other, and an unknown frame ends the session
 /// with a reason. Nothing is dropped in silence.
 #[tokio::test]
-async fn unknown_fields_are_ignored_and_unknown_kinds_and_frames_refused() -> Result<()> {
-    let lab = Lab::start(Setup::nodes(1).shards(1)).await?;
-    let ann = lab.add_device(ANN, "phone").await?;
+async fn unknown_fields_are_ignored_and_unknown_kinds_and_frames_rejected() -> Result<()> {
+    let cluster = TestCluster::start(Setup::nodes(1).shards(1)).await?;
+    let ann = cluster.add_device(ANN, "phone").await?;
     let hello = later(client_frame::Frame::Hello(v1::Hello {
         user: ann.user,
         device: ann.device,
@@ -54,21 +54,21 @@ async fn unknown_fields_are_ignored_and_unknown_kinds_and_frames_refused() -> Re
         ..v1::Hello::default()
     }))?;
     let (frames, sent) = futures::channel::mpsc::unbounded();
-    let channel = Channel::from_shared(lab.cluster.node(1).client_url())?
+    let channel = Channel::from_shared(cluster.local.node(1).client_url())?
         .connect()
         .await?;
     let mut grpc = tonic::client::Grpc::new(channel);
     grpc.ready().await?;
     let request = tonic::Request::new(stream::iter([hello]).chain(sent));
     let path = PathAndQuery::from_static("/roost.v1.Messaging/Session");
-    let answers = grpc.streaming(
+    let responses = grpc.streaming(
         request,
         path,
         tonic_prost::ProstCodec::<LaterFrame, ServerFrame>::default(),
     );
-    let mut answers = answers.await?.into_inner();
+    let mut responses = responses.await?.into_inner();
     let mut next = async || {
-        within(LIMIT, "a frame", answers.message())
+        within(LIMIT, "a frame", responses.message())
             .await??
             .and_then(|it| it.frame)
             .context("the end")
@@ -84,16 +84,16 @@ async fn unknown_fields_are_ignored_and_unknown_kinds_and_frames_refused() -> Re
         frames.unbounded_send(later(client_frame::Frame::Send(v1::Send {
             id: format!("m{position}"),
             to: ANN.to_owned(),
-            chain: 1,
+            producer_id: 1,
             position,
             kind,
             sent_at_ms: welcome.server_time_ms,
             ..v1::Send::default()
         }))?)?;
-        let answer = next().await?;
+        let response = next().await?;
         ensure!(
-            matches!(&answer, Frame::Answer(it) if it.error.as_ref().map(v1::Error::code) == code),
-            "{answer:?}"
+            matches!(&response, Frame::Send(it) if it.error.as_ref().map(v1::Error::code) == code),
+            "{response:?}"
         );
     }
     frames.unbounded_send(LaterFrame {
@@ -105,5 +105,5 @@ async fn unknown_fields_are_ignored_and_unknown_kinds_and_frames_refused() -> Re
         matches!(&end, Frame::Goodbye(it) if it.error.as_ref().map(v1::Error::code) == Some(Code::Invalid)),
         "{end:?}"
     );
-    lab.pass().await
+    cluster.pass().await
 }

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
 use futures::future::try_join_all;
 use roost_chaos_tests::cli::{self, Cli, Output};
-use roost_chaos_tests::test_cluster::{Lab, Setup, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, within};
 use roost_client::{Accounts, Answer, AttachOptions, Client, Incoming, SendOptions, Status};
 
 use crate::command_line::{column, stage};
@@ -21,7 +21,7 @@ async fn run(cli: &Cli, words: &[&str]) -> Result<Output> {
 /// Goal: the commands of the README do what it says. Method: Ann writes to a group with Bob and Carol, and only Bob reads.
 #[tokio::test]
 async fn a_group_on_the_command_line() -> Result<()> {
-    let (lab, cli) = stage().await?;
+    let (cluster, cli) = stage().await?;
     run(&cli, &["account", "add", CAROL, "--device", "phone"]).await?;
     let created = run(
         &cli,
@@ -40,17 +40,17 @@ async fn a_group_on_the_command_line() -> Result<()> {
         "{came:?}"
     );
     let ticks = format!("delivered to 1 of 2: {BOB}\nread by 1 of 2: {BOB}\n");
-    let asked = ["group", "ticks", "--as", ANN, group, &seq];
+    let asked = ["group", "receipts", "--as", ANN, group, &seq];
     roost_chaos_tests::test_cluster::until(LIMIT, "Bob's ticks", async || {
         let shown = run(&cli, &asked).await?.stdout;
         Ok((shown == ticks).then_some(()))
     })
     .await?;
 
-    let file = lab.directory().join("picture.png");
+    let file = cluster.directory().join("picture.png");
     std::fs::write(&file, b"\x89PNG 8 b")?;
     let file = file.to_str().context("a path that is no text")?;
-    run(&cli, &["group", "picture", "--as", ANN, group, file]).await?;
+    run(&cli, &["group", "avatar", "--as", ANN, group, file]).await?;
     let shown = run(&cli, &["profile", "--as", CAROL, group]).await?;
     ensure!(shown.stdout == "Friends\t8 bytes of picture\n", "{shown:?}");
 
@@ -70,9 +70,9 @@ async fn a_group_on_the_command_line() -> Result<()> {
     )
     .await?;
     run(&cli, &["group", "remove", "--as", ANN, group, ANN]).await?;
-    let refused = ["send", "--as", ANN, "--to", group, "Still there?"];
-    cli.run(&refused).await?.expect(cli::REFUSED)?;
-    lab.pass().await
+    let rejected = ["send", "--as", ANN, "--to", group, "Still there?"];
+    cli.run(&rejected).await?.expect(cli::REJECTED)?;
+    cluster.pass().await
 }
 
 /// Messages that each writer sends.
@@ -80,16 +80,16 @@ const MESSAGES: usize = 200;
 
 /// Sends messages one after the other, and returns the answers.
 async fn write(client: &Client, group: &str) -> Result<Vec<Answer>> {
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for number in 0..MESSAGES {
         let sending = client.send(group, format!("{number}"), SendOptions::default());
-        answers.push(
+        responses.push(
             within(LIMIT, "the place for a message", sending)
                 .await??
                 .await?,
         );
     }
-    Ok(answers)
+    Ok(responses)
 }
 
 /// Reads `count` messages, and returns their ids by their places in the group.
@@ -103,7 +103,7 @@ async fn read(client: &Client, group: &str, count: usize) -> Result<BTreeMap<u64
             continue;
         };
         let envelope = delivery.envelope;
-        let place = envelope.place.context("no place in the group")?.seq;
+        let place = envelope.message_ref.context("no place in the group")?.seq;
         ensure!(envelope.group == group, "{envelope:?}");
         let last = came.last_key_value().map_or(0, |(last, _)| *last);
         ensure!(place > last, "{place} after {last}: twice, or not in order");
@@ -117,12 +117,12 @@ async fn read(client: &Client, group: &str, count: usize) -> Result<BTreeMap<u64
 /// then the writers have the second tick.
 #[tokio::test]
 async fn members_get_everything_once_while_leaders_die() -> Result<()> {
-    let mut lab = Lab::start(Setup::nodes(3).alone()).await?;
+    let mut cluster = TestCluster::start(Setup::nodes(3).alone()).await?;
     let mut people = Vec::new();
     for user in [ANN, BOB, CAROL, DAVE] {
-        people.push(lab.add_device(user, "phone").await?);
+        people.push(cluster.add_device(user, "phone").await?);
     }
-    let accounts = Accounts::new(lab.cluster.client_urls())?.trust(lab.trust());
+    let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
     let others = people[1..].iter().map(|person| person.user.clone());
     let created = accounts.login(&people[0])?;
     let group = created
@@ -130,11 +130,15 @@ async fn members_get_everything_once_while_leaders_die() -> Result<()> {
         .await?
         .group;
     let connect = |at: usize| {
-        let options = lab.anywhere(&people[at]).attach(AttachOptions::default());
+        let options = cluster
+            .anywhere(&people[at])
+            .attach(AttachOptions::default());
         Client::connect(options.watch())
     };
     let writers = [connect(0)?, connect(1)?, connect(2)?];
-    let dave = lab.anywhere(&people[3]).attach(AttachOptions::default());
+    let dave = cluster
+        .anywhere(&people[3])
+        .attach(AttachOptions::default());
 
     let talk = async {
         let writing = try_join_all(writers.iter().map(|writer| write(writer, &group)));
@@ -143,23 +147,23 @@ async fn members_get_everything_once_while_leaders_die() -> Result<()> {
     };
     let kill = async {
         for victim in [&group[..], BOB] {
-            let k = lab.leader_of(victim).await?;
-            lab.kill(k).await?;
-            lab.restart(k).await?;
+            let k = cluster.leader_of(victim).await?;
+            cluster.kill(k).await?;
+            cluster.restart(k).await?;
         }
         anyhow::Ok(())
     };
-    let ((answers, came), ()) = tokio::try_join!(talk, kill)?;
+    let ((responses, came), ()) = tokio::try_join!(talk, kill)?;
 
-    let answers: Vec<Answer> = answers.into_iter().flatten().collect();
+    let responses: Vec<Answer> = responses.into_iter().flatten().collect();
     let mut accepted = BTreeMap::new();
-    for answer in &answers {
-        let place = answer.place.with_context(|| format!("{answer:?}"))?;
-        ensure!(answer.status == Status::Accepted, "{answer:?}");
-        accepted.insert(place.seq, answer.id.clone());
+    for response in &responses {
+        let place = response.place.with_context(|| format!("{response:?}"))?;
+        ensure!(response.status == Status::Accepted, "{response:?}");
+        accepted.insert(place.seq, response.id.clone());
     }
     ensure!(
-        accepted.len() == answers.len(),
+        accepted.len() == responses.len(),
         "two messages have one place"
     );
     for came in &came {
@@ -168,7 +172,7 @@ async fn members_get_everything_once_while_leaders_die() -> Result<()> {
             .find(|(place, id)| accepted.get(place) != Some(id));
         ensure!(differs.is_none(), "{differs:?} was not accepted there");
     }
-    let last = answers.last().context("nothing was sent")?;
+    let last = responses.last().context("nothing was sent")?;
     let ticks = accounts.login(&people[2])?;
     let place = last.place.context("no place")?.seq;
     let ticks = ticks.group_ticks(&group, place).await?;
@@ -181,5 +185,5 @@ async fn members_get_everything_once_while_leaders_die() -> Result<()> {
     let delivered = writers[2].wait_status(last, Status::Delivered);
     let delivered = within(LIMIT, "the second tick", delivered).await??;
     ensure!(delivered.status == Status::Delivered, "{delivered:?}");
-    lab.pass().await
+    cluster.pass().await
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::recording_client::Witness;
-use roost_chaos_tests::test_cluster::{Lab, Setup, until, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, until, within};
 use tonic::transport::{Channel, Endpoint};
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
@@ -53,9 +53,9 @@ async fn say(
 /// change.
 #[tokio::test]
 async fn the_health_service_follows_readiness() -> Result<()> {
-    let mut lab = Lab::prepare(Setup::nodes(3).alone(), |config| config)?;
-    lab.cluster.node_mut(1).start()?;
-    let mut health = HealthClient::new(channel(lab.cluster.node(1).client_url()).await?);
+    let mut cluster = TestCluster::prepare(Setup::nodes(3).alone(), |config| config)?;
+    cluster.local.node_mut(1).start()?;
+    let mut health = HealthClient::new(channel(cluster.local.node(1).client_url()).await?);
     let mut watches = Vec::new();
     for service in SERVICES {
         let request = || HealthCheckRequest {
@@ -69,16 +69,16 @@ async fn the_health_service_follows_readiness() -> Result<()> {
         watches.push(health.watch(request()).await?.into_inner());
     }
     for k in [2, 3] {
-        lab.cluster.node_mut(k).start()?;
+        cluster.local.node_mut(k).start()?;
     }
-    lab.cluster.wait_ready().await?;
+    cluster.local.wait_ready().await?;
     for watch in &mut watches {
         say(watch, ServingStatus::Serving).await?;
     }
-    let ann = lab.add_device(ANN, "phone").await?;
-    let client = Witness::listen(&lab.history, lab.through(1, &ann), None)?;
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let client = Witness::listen(&cluster.history, cluster.through(1, &ann), None)?;
     client.client().ready().await?;
-    let node = lab.cluster.node_mut(1);
+    let node = cluster.local.node_mut(1);
     let (status, told) = tokio::join!(node.terminate(GRACE), async {
         for watch in &mut watches {
             say(watch, ServingStatus::NotServing).await?;
@@ -88,15 +88,15 @@ async fn the_health_service_follows_readiness() -> Result<()> {
     told?;
     ensure!(status?.success(), "the node ended with an error");
     drop(client);
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Goal: a generic client, current or some years old, can list the services of each port, but not those between nodes.
 /// Method: both versions of server reflection list the services, and the peer service is requested by name.
 #[tokio::test]
 async fn reflection_shows_clients_their_services() -> Result<()> {
-    let lab = Lab::start(Setup::nodes(1)).await?;
-    let node = lab.cluster.node(1);
+    let cluster = TestCluster::start(Setup::nodes(1)).await?;
+    let node = cluster.local.node(1);
     for (url, services) in [
         (node.client_url(), &SERVICES[1..3]),
         (node.admin_url(), &SERVICES[3..]),
@@ -112,7 +112,7 @@ async fn reflection_shows_clients_their_services() -> Result<()> {
         }
         ensure!(missing, "{PEER_SERVICE} is described");
     }
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// The names of all services, and whether the peer service is unknown.
@@ -125,20 +125,20 @@ async fn ask_v1(channel: Channel) -> Result<(Vec<String>, bool)> {
     };
     let mut client = v1::server_reflection_client::ServerReflectionClient::new(channel);
     let list = tokio_stream::once(ask(ListServices(String::new())));
-    let mut answers = client.server_reflection_info(list).await?.into_inner();
-    let answer = answers
+    let mut responses = client.server_reflection_info(list).await?.into_inner();
+    let response = responses
         .message()
         .await?
-        .and_then(|answer| answer.message_response);
-    let Some(MessageResponse::ListServicesResponse(list)) = answer else {
-        anyhow::bail!("no list: {answer:?}");
+        .and_then(|response| response.message_response);
+    let Some(MessageResponse::ListServicesResponse(list)) = response else {
+        anyhow::bail!("no list: {response:?}");
     };
     let peer = tokio_stream::once(ask(FileContainingSymbol(PEER_SERVICE.to_owned())));
     let missing = match client.server_reflection_info(peer).await {
-        Ok(answers) => {
-            let answer = answers.into_inner().message().await;
+        Ok(responses) => {
+            let response = responses.into_inner().message().await;
             !matches!(
-                answer.map(|answer| answer.and_then(|answer| answer.message_response)),
+                response.map(|response| response.and_then(|response| response.message_response)),
                 Ok(Some(MessageResponse::FileDescriptorResponse(_)))
             )
         }
@@ -156,13 +156,13 @@ async fn ask_v1alpha(channel: Channel) -> Result<Vec<String>> {
         ..v1alpha::ServerReflectionRequest::default()
     });
     let mut client = v1alpha::server_reflection_client::ServerReflectionClient::new(channel);
-    let mut answers = client.server_reflection_info(list).await?.into_inner();
-    let answer = answers
+    let mut responses = client.server_reflection_info(list).await?.into_inner();
+    let response = responses
         .message()
         .await?
-        .and_then(|answer| answer.message_response);
-    let Some(MessageResponse::ListServicesResponse(list)) = answer else {
-        anyhow::bail!("no list: {answer:?}");
+        .and_then(|response| response.message_response);
+    let Some(MessageResponse::ListServicesResponse(list)) = response else {
+        anyhow::bail!("no list: {response:?}");
     };
     Ok(list
         .service

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::recording_client::Witness;
-use roost_chaos_tests::test_cluster::{Lab, Setup, until, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, until, within};
 use roost_client::Credentials;
 use roost_proto::v1::server_frame::Frame;
 use roost_proto::v1::{Code, Hello, ServerFrame};
@@ -50,8 +50,8 @@ async fn is_closed(address: SocketAddr, manner: Manner) -> Result<()> {
         std::future::pending::<std::io::Result<()>>().await
     };
     let read = async {
-        let mut answer = [0; 1024];
-        while from.read(&mut answer).await.is_ok_and(|read| read > 0) {}
+        let mut response = [0; 1024];
+        while from.read(&mut response).await.is_ok_and(|read| read > 0) {}
     };
     let closed = async {
         tokio::select! {
@@ -66,14 +66,14 @@ async fn is_closed(address: SocketAddr, manner: Manner) -> Result<()> {
 /// silent, stop after a beginning, or send slowly, beside a client whose session is older than all of them.
 #[tokio::test]
 async fn a_connection_that_asks_for_nothing_is_closed_on_every_port() -> Result<()> {
-    let lab = Lab::start(Setup::nodes(1)).await?;
+    let cluster = TestCluster::start(Setup::nodes(1)).await?;
     let (ann, bob) = (
-        lab.add_device(ANN, "phone").await?,
-        lab.add_device(BOB, "phone").await?,
+        cluster.add_device(ANN, "phone").await?,
+        cluster.add_device(BOB, "phone").await?,
     );
-    let client = Witness::connect(&lab.history, lab.anywhere(&ann))?;
+    let client = Witness::connect(&cluster.history, cluster.anywhere(&ann))?;
     client.client().ready().await?;
-    let node = lab.cluster.node(1);
+    let node = cluster.local.node(1);
     let ports = [
         (node.client_address(), PREFACE),
         (node.peer_address(), PREFACE),
@@ -90,9 +90,9 @@ async fn a_connection_that_asks_for_nothing_is_closed_on_every_port() -> Result<
     });
     futures::future::try_join_all(strangers).await?;
     let pending = client.send(&bob.user, "m-1", "still here", None).await?;
-    let answer = client.answer(pending, LIMIT).await?;
-    ensure!(answer.is_accepted(), "{answer:?}");
-    lab.pass().await
+    let response = client.answer(pending, LIMIT).await?;
+    ensure!(response.is_accepted(), "{response:?}");
+    cluster.pass().await
 }
 
 /// Returns how a new session on this connection ends after the client sends these bytes as a frame after its hello. The bytes are
@@ -115,11 +115,11 @@ pub(crate) async fn end_after(
     let method = PathAndQuery::from_static("/roost.v1.Messaging/Session");
     let codec = tonic_prost::ProstCodec::<Vec<u8>, ServerFrame>::default();
     let request = tonic::Request::new(frames);
-    let mut answers = client.streaming(request, method, codec).await?.into_inner();
+    let mut responses = client.streaming(request, method, codec).await?.into_inner();
     loop {
-        let answer = within(LIMIT, "a goodbye", answers.message()).await??;
-        let answer = answer.context("the session ended without a goodbye")?;
-        if let Some(Frame::Goodbye(goodbye)) = answer.frame {
+        let response = within(LIMIT, "a goodbye", responses.message()).await??;
+        let response = response.context("the session ended without a goodbye")?;
+        if let Some(Frame::Goodbye(goodbye)) = response.frame {
             return goodbye.error.context("the goodbye has no reason");
         }
     }
@@ -129,9 +129,9 @@ pub(crate) async fn end_after(
 /// endlessly. Method: bytes that are no message, and a frame over the size limit.
 #[tokio::test]
 async fn a_client_is_told_that_its_frame_cannot_be_decoded() -> Result<()> {
-    let lab = Lab::start(Setup::nodes(1)).await?;
-    let ann = lab.add_device(ANN, "phone").await?;
-    let channel = lab.servers().endpoints()?[0].connect().await?;
+    let cluster = TestCluster::start(Setup::nodes(1)).await?;
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let channel = cluster.servers().endpoints()?[0].connect().await?;
     for (frame, code) in [
         (vec![0xff; 4], Code::Invalid),
         (vec![0; 9 << 20], Code::TooLarge),
@@ -140,8 +140,8 @@ async fn a_client_is_told_that_its_frame_cannot_be_decoded() -> Result<()> {
         ensure!(error.code() == code && !error.retryable, "{error:?}");
     }
     until(LIMIT, "the log mentions it", async || {
-        Ok(lab.log(1)?.contains("cannot be decoded").then_some(()))
+        Ok(cluster.log(1)?.contains("cannot be decoded").then_some(()))
     })
     .await?;
-    lab.pass().await
+    cluster.pass().await
 }

@@ -8,7 +8,7 @@ use futures::future::try_join_all;
 use roost_chaos_tests::cli::{self, Cli, Running};
 use roost_chaos_tests::history::{ClientRun, Digest, Event, Place};
 use roost_chaos_tests::recording_client::{Witness, drained};
-use roost_chaos_tests::test_cluster::{Lab, Setup, device, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, device, within};
 use roost_client::{Credentials, Incoming};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::ChildStdin;
@@ -19,22 +19,22 @@ use crate::{ANN, BOB, CAROL, LIMIT, text_corpus};
 /// Goal: a client can use any node. Method: every pair of nodes once.
 #[tokio::test]
 async fn any_node_serves_any_client() -> Result<()> {
-    let lab = Lab::start(Setup::nodes(3).alone()).await?;
-    let ann = lab.add_device(ANN, "phone").await?;
-    let bob = lab.add_device(BOB, "phone").await?;
+    let cluster = TestCluster::start(Setup::nodes(3).alone()).await?;
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let bob = cluster.add_device(BOB, "phone").await?;
     for (sender, receiver) in [(1, 2), (2, 3), (3, 1)] {
-        let client = Witness::connect(&lab.history, lab.through(sender, &ann))?;
+        let client = Witness::connect(&cluster.history, cluster.through(sender, &ann))?;
         let pending = client
             .send(BOB, &format!("through-{sender}"), "hello", None)
             .await?;
         client.answer(pending, LIMIT).await?;
-        let listener = Witness::listen(&lab.history, lab.through(receiver, &bob), None)?;
+        let listener = Witness::listen(&cluster.history, cluster.through(receiver, &bob), None)?;
         let deliveries = listener.receive(1, LIMIT).await?;
         listener.ack(deliveries[0].cursor(), LIMIT).await?;
         listener.close().await;
     }
-    drained(&lab.history, &bob);
-    lab.pass().await
+    drained(&cluster.history, &bob);
+    cluster.pass().await
 }
 
 /// Goal: no accepted message is lost when all nodes die at once. Method: 500 messages in a pipeline to two offline users,
@@ -42,11 +42,11 @@ async fn any_node_serves_any_client() -> Result<()> {
 #[tokio::test]
 async fn all_nodes_killed_right_after_the_last_accepted() -> Result<()> {
     const MESSAGES: usize = 500;
-    let mut lab = Lab::start(Setup::nodes(3).alone()).await?;
-    let ann = lab.add_device(ANN, "phone").await?;
-    let bob = lab.add_device(BOB, "phone").await?;
-    let carol = lab.add_device(CAROL, "phone").await?;
-    let sender = Witness::connect(&lab.history, lab.anywhere(&ann))?;
+    let mut cluster = TestCluster::start(Setup::nodes(3).alone()).await?;
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let bob = cluster.add_device(BOB, "phone").await?;
+    let carol = cluster.add_device(CAROL, "phone").await?;
+    let sender = Witness::connect(&cluster.history, cluster.anywhere(&ann))?;
     let mut pending = Vec::new();
     for number in 0..MESSAGES {
         for to in [BOB, CAROL] {
@@ -68,32 +68,33 @@ async fn all_nodes_killed_right_after_the_last_accepted() -> Result<()> {
             .map(|pending| sender.answer(pending, LIMIT)),
     )
     .await?;
-    lab.fault("kill -9 all");
-    lab.cluster.kill_all().await?;
-    lab.cluster.start_all()?;
-    lab.cluster.wait_ready().await?;
+    cluster.fault("kill -9 all");
+    cluster.local.kill_all().await?;
+    cluster.local.start_all()?;
+    cluster.local.wait_ready().await?;
     for device in [&bob, &carol] {
-        let listener = Witness::listen(&lab.history, lab.anywhere(device), None)?;
+        let listener = Witness::listen(&cluster.history, cluster.anywhere(device), None)?;
         listener.receive(MESSAGES, LIMIT).await?;
-        drained(&lab.history, device);
+        drained(&cluster.history, device);
     }
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Goal: without a majority no message is accepted, and the client is told. With a majority again, the same message is
 /// accepted. Method: kill two of three nodes, run `roost send` with an id, start one node, and send again with the same id.
 #[tokio::test]
 async fn no_majority_accepts_nothing() -> Result<()> {
-    let mut lab = Lab::start(Setup::nodes(3).alone()).await?;
-    let cli = Cli::new(&lab.cluster, lab.directory())?;
+    let mut cluster = TestCluster::start(Setup::nodes(3).alone()).await?;
+    let cli = Cli::new(&cluster.local, cluster.directory())?;
     for user in [ANN, BOB] {
-        lab.add_device(user, "phone")
+        cluster
+            .add_device(user, "phone")
             .await?
             .save(cli.credentials())?;
     }
-    let through_1 = cli.through(lab.cluster.node(1).client_url());
-    lab.kill(2).await?;
-    lab.kill(3).await?;
+    let through_1 = cli.through(cluster.local.node(1).client_url());
+    cluster.kill(2).await?;
+    cluster.kill(3).await?;
     let send = [
         "send",
         "--as",
@@ -113,10 +114,10 @@ async fn no_majority_accepts_nothing() -> Result<()> {
         .expect(cli::UNAVAILABLE)?
         .json()?;
     ensure!(lines[0]["status"] == "unknown", "{lines:?}");
-    lab.restart(2).await?;
+    cluster.restart(2).await?;
     let lines = through_1.run(&send).await?.expect(cli::OK)?.json()?;
     ensure!(lines[0]["seq"] == 1, "{lines:?}");
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Lines that each `roost send` reads from its standard input.
@@ -132,8 +133,8 @@ const LOAD_LIMIT: Duration = Duration::from_secs(170);
 /// a portion of the lines is being sent, and started again during the next portion.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_node_killed_in_turn_under_load() -> Result<()> {
-    let mut lab = Lab::start(Setup::nodes(3).alone()).await?;
-    let cli = Cli::new(&lab.cluster, lab.directory())?;
+    let mut cluster = TestCluster::start(Setup::nodes(3).alone()).await?;
+    let cli = Cli::new(&cluster.local, cluster.directory())?;
     let dan = "+15550004";
     let senders = [
         (ANN, "phone", BOB),
@@ -143,13 +144,13 @@ async fn each_node_killed_in_turn_under_load() -> Result<()> {
     ];
     let mut sending = Vec::new();
     for (user, name) in [(ANN, "phone"), (ANN, "laptop"), (dan, "phone")] {
-        let credentials = lab.add_device(user, name).await?;
+        let credentials = cluster.add_device(user, name).await?;
         credentials.save(cli.credentials())?;
         sending.push(credentials);
     }
     let mut listening = Vec::new();
     for (user, name) in [(BOB, "phone"), (BOB, "laptop"), (CAROL, "phone")] {
-        listening.push(lab.add_device(user, name).await?);
+        listening.push(cluster.add_device(user, name).await?);
     }
     let text = Arc::new(text_corpus::lines(LINES * senders.len()).await?);
 
@@ -157,7 +158,7 @@ async fn each_node_killed_in_turn_under_load() -> Result<()> {
     let received = watch::Sender::new(0);
     let witnesses = listening
         .iter()
-        .map(|device| Witness::listen(&lab.history, lab.anywhere(device), None))
+        .map(|device| Witness::listen(&cluster.history, cluster.anywhere(device), None))
         .collect::<Result<Vec<_>>>()?;
     let listeners = witnesses
         .into_iter()
@@ -178,7 +179,7 @@ async fn each_node_killed_in_turn_under_load() -> Result<()> {
             .context("a sender has no account")?;
         loads.push(Load {
             cli: cli.clone(),
-            history: lab.history.clone(),
+            history: cluster.history.clone(),
             credentials: credentials.clone(),
             to: (*to).to_owned(),
             id: format!("s{number}"),
@@ -195,20 +196,20 @@ async fn each_node_killed_in_turn_under_load() -> Result<()> {
         );
         all.map(drop)
     };
-    let kills = kill_in_turn(&mut lab, &allowed, received.subscribe(), total);
+    let kills = kill_in_turn(&mut cluster, &allowed, received.subscribe(), total);
     within(LOAD_LIMIT, "the load", async {
         futures::try_join!(load, kills)
     })
     .await??;
     for device in &listening {
-        drained(&lab.history, device);
+        drained(&cluster.history, device);
     }
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Sends portion after portion. In the middle of each a node is killed, and it is started during the next.
 async fn kill_in_turn(
-    lab: &mut Lab,
+    cluster: &mut TestCluster,
     allowed: &watch::Sender<usize>,
     mut received: watch::Receiver<usize>,
     total: usize,
@@ -224,9 +225,9 @@ async fn kill_in_turn(
             under_way > 0,
             "no message was in flight when node {k} was to be killed"
         );
-        lab.kill(k).await?;
+        cluster.kill(k).await?;
         allowed.send_replace(portion * portions + portion / 2);
-        lab.restart(k).await?;
+        cluster.restart(k).await?;
     }
     allowed.send_replace(LINES);
     Ok(())
@@ -312,16 +313,16 @@ impl Load {
 
     async fn answers(&self, run: ClientRun, count: usize, call: &mut Running) -> Result<()> {
         for number in 1..=count {
-            let answer = call.json(LOAD_LIMIT).await?;
+            let response = call.json(LOAD_LIMIT).await?;
             let id = format!("{}-{number}", self.id);
             // A message that was sent again after a kill is answered with its current status.
-            let status = &answer["status"];
+            let status = &response["status"];
             let accepted = status == "accepted" || status == "delivered";
-            ensure!(answer["id"] == id.as_str() && accepted, "{answer}");
+            ensure!(response["id"] == id.as_str() && accepted, "{response}");
             self.accepted(
                 run,
                 id,
-                answer["seq"].as_u64().context("the answer has no seq")?,
+                response["seq"].as_u64().context("the answer has no seq")?,
             );
         }
         Ok(())

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 
 use anyhow::{Result, ensure};
-use roost_chaos_tests::test_cluster::{Lab, Setup, until, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, until, within};
 use roost_client::{Client, SendOptions};
 use rustix::fs::{CWD, Mode, OFlags, mkfifoat};
 
@@ -16,8 +16,8 @@ use crate::{ANN, BOB, LIMIT};
 #[tokio::test]
 async fn a_stalled_log_blocks_neither_messages_nor_the_exit() -> Result<()> {
     let setup = Setup::nodes(1).shards(1).toml("[log]\nfilter = 'trace'");
-    let mut lab = Lab::prepare(setup, |config| config)?;
-    let node = lab.cluster.node(1);
+    let mut cluster = TestCluster::prepare(setup, |config| config)?;
+    let node = cluster.local.node(1);
     fs::create_dir_all(node.data_dir())?;
     mkfifoat(CWD, node.log_file(), Mode::RUSR | Mode::WUSR)?;
     let mut pipe = File::options()
@@ -28,14 +28,14 @@ async fn a_stalled_log_blocks_neither_messages_nor_the_exit() -> Result<()> {
     while pipe.write(b"\n").is_ok() {}
 
     // Waits for readiness itself, because the lab would block on the pipe to report an error.
-    lab.cluster.node_mut(1).start()?;
+    cluster.local.node_mut(1).start()?;
     until(LIMIT, "the node is ready", async || {
-        let answer = lab.cluster.node(1).get("/readyz").await;
-        Ok(answer.ok().filter(|answer| answer.status == 200))
+        let response = cluster.local.node(1).get("/readyz").await;
+        Ok(response.ok().filter(|response| response.status == 200))
     })
     .await?;
-    let ann = Client::connect(lab.anywhere(&lab.add_device(ANN, "phone").await?))?;
-    lab.add_device(BOB, "phone").await?;
+    let ann = Client::connect(cluster.anywhere(&cluster.add_device(ANN, "phone").await?))?;
+    cluster.add_device(BOB, "phone").await?;
     let send = async || {
         let sent = async { ann.send(BOB, "x", SendOptions::default()).await?.await };
         ensure!(within(LIMIT, "an answer", sent).await??.error.is_none());
@@ -45,17 +45,19 @@ async fn a_stalled_log_blocks_neither_messages_nor_the_exit() -> Result<()> {
         for _ in 0..10 {
             send().await?;
         }
-        let dropped = lab.metric(1, "roost_node_dropped_log_lines_total").await?;
+        let dropped = cluster
+            .metric(1, "roost_node_dropped_log_lines_total")
+            .await?;
         Ok(dropped.filter(|lines| *lines > 0.0))
     })
     .await?;
     send().await?;
 
-    let node = lab.cluster.node_mut(1);
+    let node = cluster.local.node_mut(1);
     let status = node.terminate(LIMIT).await?;
     ensure!(status.success(), "{status}");
     node.overrides_mut().toml = "[cluster]\nshards = 2".to_owned();
     node.start()?;
     ensure!(!within(LIMIT, "the exit", node.wait()).await??.success());
-    lab.forget().await
+    cluster.forget().await
 }

@@ -6,7 +6,7 @@ use std::process::Stdio;
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
 use roost_chaos_tests::recording_client::Witness;
-use roost_chaos_tests::test_cluster::{Lab, Setup, until};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, until};
 use roost_chaos_tests::xmpp::Account;
 use roost_client::{Accounts, AttachOptions, Client, Incoming, Trust, text_of};
 use tokio::process::Command;
@@ -17,14 +17,14 @@ use crate::{ANN, BOB, LIMIT};
 /// commands from a pipe and writes its conversations into files.
 #[tokio::test]
 async fn mcabber_talks() -> Result<()> {
-    let lab = Lab::start(Setup::nodes(3).tls()).await?;
+    let cluster = TestCluster::start(Setup::nodes(3).tls()).await?;
     let (ann, bob) = (
-        lab.add_device(ANN, "phone").await?,
-        lab.add_device(BOB, "phone").await?,
+        cluster.add_device(ANN, "phone").await?,
+        cluster.add_device(BOB, "phone").await?,
     );
-    let accounts = Accounts::new(lab.cluster.client_urls())?.trust(lab.trust());
+    let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
     let account = Account::add(&accounts, &ann).await?;
-    let Trust::File(certificate) = lab.trust() else {
+    let Trust::File(certificate) = cluster.trust() else {
         bail!("the nodes have no certificate");
     };
     let home = tempfile::tempdir()?;
@@ -35,7 +35,7 @@ async fn mcabber_talks() -> Result<()> {
          set ssl_ca = {}\nset ssl_ignore_checks = 1\nset logging = 1\nset logging_dir = {}\nset fifo_name = {}\n\
          module load fifo\n",
         account.password,
-        lab.cluster.node(1).xmpp_address().port(),
+        cluster.local.node(1).xmpp_address().port(),
         certificate.display(),
         at("log").display(),
         at("commands").display(),
@@ -53,7 +53,7 @@ async fn mcabber_talks() -> Result<()> {
         .spawn()
         .context("this test needs script")?;
 
-    let phone = Client::connect(lab.anywhere(&bob).attach(AttachOptions::default()))?;
+    let phone = Client::connect(cluster.anywhere(&bob).attach(AttachOptions::default()))?;
     let say = format!("say_to {BOB}@localhost Good evening\n");
     // A command is lost before the client has logged in.
     let came = until(LIMIT, "a message of mcabber", async || {
@@ -70,14 +70,14 @@ async fn mcabber_talks() -> Result<()> {
     let text = text_of(&delivery.envelope).unwrap_or_default();
     ensure!(text == "Good evening", "{text}");
 
-    let sender = Witness::connect(&lab.history, lab.anywhere(&bob))?;
-    let answer = b"The same to you".to_vec();
-    sender.send_all(ANN, "answer", &[answer], LIMIT).await?;
+    let sender = Witness::connect(&cluster.history, cluster.anywhere(&bob))?;
+    let response = b"The same to you".to_vec();
+    sender.send_all(ANN, "answer", &[response], LIMIT).await?;
     let log = at("log").join(format!("{BOB}@localhost"));
     until(LIMIT, "the answer in the terminal", async || {
         let log = fs::read_to_string(&log).unwrap_or_default();
         Ok(log.contains("The same to you").then_some(()))
     })
     .await?;
-    lab.pass().await
+    cluster.pass().await
 }

@@ -9,7 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::StreamExt as _;
 use prost::Message as _;
-use roost_chaos_tests::test_cluster::{Lab, Setup, until, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, until, within};
 use roost_chaos_tests::xmpp::{Account, XmppClient};
 use roost_chaos_tests::{cli, test_cluster};
 use roost_client::{
@@ -37,10 +37,10 @@ pub(crate) fn content(bytes: usize) -> Vec<u8> {
 pub(crate) const PHOTOS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/photos/");
 
 /// The files of users on the disks of these nodes, each copy counted.
-pub(crate) fn copies(lab: &Lab, nodes: &[u16]) -> Result<usize> {
+pub(crate) fn copies(cluster: &TestCluster, nodes: &[u16]) -> Result<usize> {
     let mut count = 0;
     for k in nodes {
-        let media = lab.cluster.node(*k).data_dir().join("media");
+        let media = cluster.local.node(*k).data_dir().join("media");
         if media.exists() {
             count += test_cluster::files(&media)?.len();
         }
@@ -52,15 +52,15 @@ pub(crate) fn copies(lab: &Lab, nodes: &[u16]) -> Result<usize> {
 /// while Bob is away; he saves them.
 #[tokio::test]
 async fn files_on_the_command_line() -> Result<()> {
-    let (lab, cli) = stage().await?;
-    let saved = lab.directory().join("saved");
+    let (cluster, cli) = stage().await?;
+    let saved = cluster.directory().join("saved");
     fs::create_dir(&saved)?;
     for (name, text) in [("coffee.jpg", "Look!"), ("coffee.mp4", "")] {
         let path = format!("{PHOTOS}{name}");
         let send = ["send", "--as", ANN, "--to", BOB, "--file", &path, text];
         cli.run(&send).await?.expect(cli::OK)?;
     }
-    ensure!(copies(&lab, &[1])? == 2, "the node has not two files");
+    ensure!(copies(&cluster, &[1])? == 2, "the node has not two files");
     let directory = saved.to_str().context("the path is no UTF-8")?;
     let listen = [
         "listen", "--as", BOB, "--count", "2", "--save", directory, "--json",
@@ -75,20 +75,20 @@ async fn files_on_the_command_line() -> Result<()> {
         let same = fs::read(saved.join(name))? == fs::read(format!("{PHOTOS}{name}"))?;
         ensure!(same, "{name} has changed");
     }
-    ensure!(copies(&lab, &[1])? == 0, "the node keeps files");
-    lab.pass().await
+    ensure!(copies(&cluster, &[1])? == 0, "the node keeps files");
+    cluster.pass().await
 }
 
 /// Goal: a file arrives whole although nodes die while it is uploaded and downloaded, and only the people of the conversation get it.
 #[tokio::test]
 async fn a_file_arrives_whole_while_nodes_die() -> Result<()> {
     const BYTES: usize = 12 << 20;
-    let mut lab = Lab::start(Setup::nodes(3).alone()).await?;
+    let mut cluster = TestCluster::start(Setup::nodes(3).alone()).await?;
     let mut people = Vec::new();
     for user in [ANN, BOB, CAROL] {
-        people.push(lab.add_device(user, "phone").await?);
+        people.push(cluster.add_device(user, "phone").await?);
     }
-    let accounts = Accounts::new(lab.cluster.client_urls())?.trust(lab.trust());
+    let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
     let directory = tempfile::tempdir()?;
     let path = directory.path().join("film.mp4");
     fs::write(&path, content(BYTES))?;
@@ -99,7 +99,7 @@ async fn a_file_arrives_whole_while_nodes_die() -> Result<()> {
     let uploading = within(LIMIT * 2, "an upload", ann.upload(&path, BOB, note));
     let (file, ()) = tokio::try_join!(
         async { Ok(uploading.await??) },
-        kill(&mut lab, 1, &has_begun)
+        kill(&mut cluster, 1, &has_begun)
     )?;
     ensure!(
         file.size == BYTES as u64 && file.r#type == "video/mp4",
@@ -111,7 +111,7 @@ async fn a_file_arrives_whole_while_nodes_die() -> Result<()> {
         .download(ANN, &file, directory.path(), |_, _| ())
         .await;
     let is_absent =
-        |error: &Error| matches!(error, Error::Refused(it) if it.code == Code::NotFound);
+        |error: &Error| matches!(error, Error::Rejected(it) if it.code == Code::NotFound);
     ensure!(stolen.as_ref().is_err_and(is_absent), "{stolen:?}");
 
     let has_begun = Notify::new();
@@ -121,21 +121,21 @@ async fn a_file_arrives_whole_while_nodes_die() -> Result<()> {
     let downloading = within(LIMIT * 2, "a download", downloading);
     let (saved, ()) = tokio::try_join!(
         async { Ok(downloading.await??) },
-        kill(&mut lab, 2, &has_begun)
+        kill(&mut cluster, 2, &has_begun)
     )?;
     ensure!(saved.ends_with("film (2).mp4"), "{}", saved.display());
     ensure!(fs::read(saved)? == content(BYTES), "the file has changed");
 
     let left = fs::read_dir(directory.path())?.count();
     ensure!(left == 2, "{left} files instead of the two films");
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Kills a node once a transfer has begun, and starts it again.
-async fn kill(lab: &mut Lab, node: u16, has_begun: &Notify) -> Result<()> {
+async fn kill(cluster: &mut TestCluster, node: u16, has_begun: &Notify) -> Result<()> {
     has_begun.notified().await;
-    lab.kill(node).await?;
-    lab.restart(node).await
+    cluster.kill(node).await?;
+    cluster.restart(node).await
 }
 
 /// The answer to a request: status, headers in lower case, and body.
@@ -143,16 +143,16 @@ type Answer = (u16, BTreeMap<String, String>, Vec<u8>);
 
 /// A request to the first node's port for browsers.
 pub(crate) async fn ask_at(
-    lab: &Lab,
+    cluster: &TestCluster,
     by: Option<&Credentials>,
     head: &str,
     body: &[u8],
 ) -> Result<Answer> {
-    ask(&address(lab), by, head, body).await
+    ask(&address(cluster), by, head, body).await
 }
 
-fn address(lab: &Lab) -> String {
-    let url = lab.cluster.node(1).web_url();
+fn address(cluster: &TestCluster) -> String {
+    let url = cluster.local.node(1).web_url();
     let address = url.trim_start_matches("http://").trim_end_matches('/');
     address.to_owned()
 }
@@ -186,11 +186,11 @@ async fn request(
 }
 
 async fn answer(mut stream: TcpStream) -> Result<Answer> {
-    let mut answer = Vec::new();
-    within(LIMIT, "an answer", stream.read_to_end(&mut answer)).await??;
-    let end = answer.windows(4).position(|four| four == b"\r\n\r\n");
+    let mut response = Vec::new();
+    within(LIMIT, "an answer", stream.read_to_end(&mut response)).await??;
+    let end = response.windows(4).position(|four| four == b"\r\n\r\n");
     let end = end.context("no answer")?;
-    let text = String::from_utf8_lossy(&answer[..end]).into_owned();
+    let text = String::from_utf8_lossy(&response[..end]).into_owned();
     let status = text
         .split(' ')
         .nth(1)
@@ -203,16 +203,16 @@ async fn answer(mut stream: TcpStream) -> Result<Answer> {
     Ok((
         status.context("no status")?,
         headers.collect(),
-        answer[end + 4..].to_vec(),
+        response[end + 4..].to_vec(),
     ))
 }
 
 /// Goal: wrong requests get the right status and leave nothing behind, and any client of tus.io can upload.
 #[tokio::test]
-async fn hostile_uploads_are_refused() -> Result<()> {
+async fn hostile_uploads_are_rejected() -> Result<()> {
     const STREAM: &str = "Content-Type: application/offset+octet-stream";
-    let (lab, _) = stage().await?;
-    let ann = lab.add_device(CAROL, "phone").await?;
+    let (cluster, _) = stage().await?;
+    let ann = cluster.add_device(CAROL, "phone").await?;
     let by = Some(&ann);
     for (head, by, expected) in [
         ("POST /media HTTP/1.1\r\nUpload-Length: 5", None, 401),
@@ -239,12 +239,12 @@ async fn hostile_uploads_are_refused() -> Result<()> {
             404,
         ),
     ] {
-        let (status, _, _) = ask_at(&lab, by, head, b"").await?;
+        let (status, _, _) = ask_at(&cluster, by, head, b"").await?;
         ensure!(status == expected, "{head}: {status}");
     }
     let begin =
         "POST /media HTTP/1.1\r\nUpload-Length: 5\r\nUpload-Metadata: filetype dGV4dC9odG1s";
-    let (status, headers, _) = ask_at(&lab, by, begin, b"").await?;
+    let (status, headers, _) = ask_at(&cluster, by, begin, b"").await?;
     let place = headers.get("location").context("no place")?.clone();
     ensure!(status == 201, "{status}");
     let patch =
@@ -257,43 +257,43 @@ async fn hostile_uploads_are_refused() -> Result<()> {
         (3, b"lo", 204),
         (5, b"", 403),
     ] {
-        let (status, _, _) = ask_at(&lab, by, &patch(offset), body).await?;
+        let (status, _, _) = ask_at(&cluster, by, &patch(offset), body).await?;
         ensure!(status == expected, "{offset} {body:?}: {status}");
     }
     // A client that has announced more than it sends.
     let cut = format!("GET {place} HTTP/1.1\r\nRange: bytes=1-3");
-    let (status, headers, body) = ask_at(&lab, by, &cut, b"").await?;
+    let (status, headers, body) = ask_at(&cluster, by, &cut, b"").await?;
     ensure!((status, &body[..]) == (206, b"ell"), "{status} {body:?}");
     ensure!(
         headers
             .get("content-disposition")
             .is_some_and(|it| it == "attachment")
     );
-    let (status, _, _) = ask_at(&lab, by, &format!("DELETE {place} HTTP/1.1"), b"").await?;
+    let (status, _, _) = ask_at(&cluster, by, &format!("DELETE {place} HTTP/1.1"), b"").await?;
     ensure!(status == 204, "{status}");
-    let (status, _, _) = ask_at(&lab, by, &format!("GET {place} HTTP/1.1"), b"").await?;
+    let (status, _, _) = ask_at(&cluster, by, &format!("GET {place} HTTP/1.1"), b"").await?;
     ensure!(status == 404, "{status}");
     // An upload that continues after its file was deleted leaves no bytes, because they would count for no user.
     let announce = "POST /media HTTP/1.1\r\nUpload-Length: 3000000";
-    let (_, headers, _) = ask_at(&lab, by, announce, b"").await?;
+    let (_, headers, _) = ask_at(&cluster, by, announce, b"").await?;
     let place = headers.get("location").context("no place")?;
     let patch = format!(
         "PATCH {place} HTTP/1.1\r\n{STREAM}\r\nUpload-Offset: 0\r\nContent-Length: 3000000"
     );
-    let mut upload = request(&address(&lab), by, &patch, &[1; 300_000]).await?;
+    let mut upload = request(&address(&cluster), by, &patch, &[1; 300_000]).await?;
     until(LIMIT, "two parts of it", async || {
-        let (_, headers, _) = ask_at(&lab, by, &format!("HEAD {place} HTTP/1.1"), b"").await?;
+        let (_, headers, _) = ask_at(&cluster, by, &format!("HEAD {place} HTTP/1.1"), b"").await?;
         let stored = headers.get("upload-offset");
         Ok(stored.filter(|stored| *stored == "262144").map(drop))
     })
     .await?;
-    let (status, _, _) = ask_at(&lab, by, &format!("DELETE {place} HTTP/1.1"), b"").await?;
+    let (status, _, _) = ask_at(&cluster, by, &format!("DELETE {place} HTTP/1.1"), b"").await?;
     ensure!(status == 204, "{status}");
     // The node may answer, and close the connection, before it has everything.
     let _ = upload.write_all(&[1; 2_700_000]).await;
     drop(upload);
     until(LIMIT, "an empty disk", async || {
-        Ok((copies(&lab, &[1])? == 0).then_some(()))
+        Ok((copies(&cluster, &[1])? == 0).then_some(()))
     })
     .await?;
 
@@ -302,25 +302,25 @@ async fn hostile_uploads_are_refused() -> Result<()> {
         size: 1,
         ..File::default()
     };
-    let accounts = Accounts::new(lab.cluster.client_urls())?.trust(lab.trust());
+    let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
     let account = accounts.login(&ann)?;
-    let read = account.download(CAROL, &forged, lab.directory(), |_, _| ());
-    ensure!(within(LIMIT, "a refusal", read).await?.is_err());
-    lab.pass().await
+    let read = account.download(CAROL, &forged, cluster.directory(), |_, _| ());
+    ensure!(within(LIMIT, "a rejection", read).await?.is_err());
+    cluster.pass().await
 }
 
 /// Goal: apps that know only XMPP exchange pictures with native clients. Method: a slot for an upload, and a file of a native client,
 /// which comes as a link.
 #[tokio::test]
 async fn xmpp_clients_exchange_files() -> Result<()> {
-    let lab = Lab::start(Setup::nodes(1)).await?;
+    let cluster = TestCluster::start(Setup::nodes(1)).await?;
     let (ann, bob) = (
-        lab.add_device(ANN, "phone").await?,
-        lab.add_device(BOB, "phone").await?,
+        cluster.add_device(ANN, "phone").await?,
+        cluster.add_device(BOB, "phone").await?,
     );
-    let accounts = Accounts::new(lab.cluster.client_urls())?.trust(lab.trust());
+    let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
     let app = Account::add(&accounts, &bob).await?;
-    let mut app = XmppClient::log_in(lab.cluster.node(1).xmpp_address(), &app).await?;
+    let mut app = XmppClient::log_in(cluster.local.node(1).xmpp_address(), &app).await?;
     app.bind().await?;
     app.say("<presence/>").await?;
     let path = |url: &str| url.splitn(4, '/').nth(3).map(|path| format!("/{path}"));
@@ -357,10 +357,11 @@ async fn xmpp_clients_exchange_files() -> Result<()> {
         (format!("PUT {put} HTTP/1.1"), b"hello", 201),
         (format!("PUT {put} HTTP/1.1"), b"HELLO", 403),
     ] {
-        let (status, _, _) = ask_at(&lab, None, &head, body).await?;
+        let (status, _, _) = ask_at(&cluster, None, &head, body).await?;
         ensure!(status == expected, "{head}: {status}");
     }
-    let (status, headers, body) = ask_at(&lab, None, &format!("GET {get} HTTP/1.1"), b"").await?;
+    let (status, headers, body) =
+        ask_at(&cluster, None, &format!("GET {get} HTTP/1.1"), b"").await?;
     ensure!((status, &body[..]) == (200, b"hello"), "{status} {body:?}");
     ensure!(
         headers
@@ -368,14 +369,14 @@ async fn xmpp_clients_exchange_files() -> Result<()> {
             .is_some_and(|it| it == "image/png")
     );
 
-    let picture = lab.directory().join("beach.jpg");
+    let picture = cluster.directory().join("beach.jpg");
     fs::write(&picture, b"a beach")?;
     let mut file = accounts
         .login(&ann)?
         .upload(&picture, BOB, |_, _| ())
         .await?;
-    file.text = String::new();
-    let client = Client::connect(lab.anywhere(&ann).attach(AttachOptions::default()))?;
+    file.caption = String::new();
+    let client = Client::connect(cluster.anywhere(&ann).attach(AttachOptions::default()))?;
     let mut entries = client.entries();
     let options = SendOptions::default().kind(Kind::File);
     let sending = client.send(BOB, file.encode_to_vec(), options);
@@ -383,7 +384,7 @@ async fn xmpp_clients_exchange_files() -> Result<()> {
     let came = app.until("</url>").await?;
     let url = came.split(['<', '>']).find(|text| text.starts_with("http"));
     let url = url.and_then(path).context("no link")?;
-    let (status, _, body) = ask_at(&lab, None, &format!("GET {url} HTTP/1.1"), b"").await?;
+    let (status, _, body) = ask_at(&cluster, None, &format!("GET {url} HTTP/1.1"), b"").await?;
     ensure!(
         (status, &body[..]) == (200, b"a beach"),
         "{status} {body:?}"
@@ -401,12 +402,12 @@ async fn xmpp_clients_exchange_files() -> Result<()> {
     };
     let file = file_of(&delivery.envelope).context("no file")?;
     let account = accounts.login(&ann)?;
-    let saved = account.download(BOB, &file, lab.directory(), |_, _| ());
+    let saved = account.download(BOB, &file, cluster.directory(), |_, _| ());
     ensure!(fs::read(within(LIMIT, "a download", saved).await??)? == b"hello");
-    let (status, _, _) = ask_at(&lab, None, &format!("GET {get} HTTP/1.1"), b"").await?;
+    let (status, _, _) = ask_at(&cluster, None, &format!("GET {get} HTTP/1.1"), b"").await?;
     ensure!(status == 200, "the app's picture is gone: {status}");
     client.close().await;
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// An S3 server on this machine, with a bucket.
@@ -457,13 +458,14 @@ impl Bucket {
     }
 
     /// Gives these variables to all nodes.
-    pub(crate) fn open_to(&self, lab: &mut Lab) {
-        for k in 1..=lab.cluster.nodes().len() as u16 {
+    pub(crate) fn open_to(&self, cluster: &mut TestCluster) {
+        for k in 1..=cluster.local.nodes().len() as u16 {
             let variables = self
                 .env()
                 .into_iter()
                 .map(|(name, value)| (name.into(), value.into()));
-            lab.cluster
+            cluster
+                .local
                 .node_mut(k)
                 .overrides_mut()
                 .env
@@ -512,16 +514,16 @@ async fn a_bucket_takes_the_files() -> Result<()> {
     let bucket = Bucket::start().await?;
     // Files move every second, and leave the disks after ten.
     let settings = "[storage]\nreclaim_ms = 60000\n[media]\nbucket = 's3://pictures/roost'";
-    let mut lab = Lab::prepare(Setup::nodes(3).toml(settings), |config| config)?;
-    bucket.open_to(&mut lab);
-    lab.cluster.start_all()?;
-    lab.cluster.wait_ready().await?;
+    let mut cluster = TestCluster::prepare(Setup::nodes(3).toml(settings), |config| config)?;
+    bucket.open_to(&mut cluster);
+    cluster.local.start_all()?;
+    cluster.local.wait_ready().await?;
     let (ann, bob) = (
-        lab.add_device(ANN, "phone").await?,
-        lab.add_device(BOB, "phone").await?,
+        cluster.add_device(ANN, "phone").await?,
+        cluster.add_device(BOB, "phone").await?,
     );
-    let accounts = Accounts::new(lab.cluster.client_urls())?.trust(lab.trust());
-    let film = lab.directory().join("film.mp4");
+    let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
+    let film = cluster.directory().join("film.mp4");
     fs::write(&film, content(BYTES))?;
 
     bucket.set_up(false)?;
@@ -529,29 +531,29 @@ async fn a_bucket_takes_the_files() -> Result<()> {
     let file = within(LIMIT, "an upload", ann.upload(&film, BOB, |_, _| ())).await??;
     let get = format!("GET /media/{ANN}/{} HTTP/1.1", file.id);
     let is_there = async || {
-        let (status, _, body) = ask_at(&lab, Some(&bob), &get, b"").await?;
+        let (status, _, body) = ask_at(&cluster, Some(&bob), &get, b"").await?;
         anyhow::Ok(status == 200 && body == content(BYTES))
     };
     ensure!(is_there().await?, "the file is not there");
     bucket.set_up(true)?;
     until(LIMIT, "the file is only in the bucket", async || {
-        let is_moved = bucket.files().await? == 1 && copies(&lab, &[1, 2, 3])? == 0;
+        let is_moved = bucket.files().await? == 1 && copies(&cluster, &[1, 2, 3])? == 0;
         Ok(is_moved.then_some(()))
     })
     .await?;
     ensure!(is_there().await?, "the bucket does not give the file");
 
     bucket.set_up(false)?;
-    let (status, _, _) = ask_at(&lab, Some(&bob), &get, b"").await?;
+    let (status, _, _) = ask_at(&cluster, Some(&bob), &get, b"").await?;
     ensure!(status == 503, "{status} while the bucket is down");
     bucket.set_up(true)?;
     let bob = accounts.login(&bob)?;
-    let saving = bob.download(ANN, &file, lab.directory(), |_, _| ());
+    let saving = bob.download(ANN, &file, cluster.directory(), |_, _| ());
     let saved = within(LIMIT, "a download", saving).await??;
     ensure!(fs::read(saved)? == content(BYTES), "the file has changed");
     until(LIMIT, "an empty bucket", async || {
         Ok((bucket.files().await? == 0).then_some(()))
     })
     .await?;
-    lab.pass().await
+    cluster.pass().await
 }

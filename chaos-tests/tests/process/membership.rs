@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
 use roost_chaos_tests::cli::{self, Cli};
-use roost_chaos_tests::test_cluster::{Lab, Setup, until, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, until, within};
 use roost_client::{AttachOptions, Client, Incoming};
 use serde_json::Value;
 
@@ -55,7 +55,7 @@ async fn expect_messages(cli: &Cli, texts: &[&str]) -> Result<()> {
 }
 
 /// Goal: a cluster that began as one node becomes safe by itself. Method: `roost dev --nodes 1`, a message to an offline user,
-/// then `roost dev --nodes 3` on the same data. Each shard gets three replicas. No node can be removed then, and the refusal
+/// then `roost dev --nodes 3` on the same data. Each shard gets three replicas. No node can be removed then, and the rejection
 /// says why. The first node's directory is deleted, and the other two still have the message.
 #[tokio::test]
 async fn one_node_becomes_three() -> Result<()> {
@@ -84,12 +84,12 @@ async fn one_node_becomes_three() -> Result<()> {
 
     let mut running = start(&data_dir, base_port, &["--nodes", "3"]).await?;
     wait_for(&cli, &["node-1", "node-2", "node-3"], 4).await?;
-    let refused = cli.run(&["node", "remove", "node-2"]).await?;
-    let refused = refused.expect(cli::REFUSED)?;
+    let rejected = cli.run(&["node", "remove", "node-2"]).await?;
+    let rejected = rejected.expect(cli::REJECTED)?;
     ensure!(
-        refused.stderr.contains("nowhere to go"),
+        rejected.stderr.contains("nowhere to go"),
         "{}",
-        refused.stderr
+        rejected.stderr
     );
     // SIGKILL of `roost dev` also ends its nodes.
     running.kill().await?;
@@ -105,20 +105,20 @@ async fn one_node_becomes_three() -> Result<()> {
 
 /// Goal: nodes join and leave while a user is away, and nothing is lost. Method: three nodes; a message and a photograph; a fourth
 /// node joins and gets replicas; node 1, which founded the cluster, is removed. It has left only when the other three have the
-/// photograph. Its process is killed, and the messages arrive. The removed node's old disk is refused.
+/// photograph. Its process is killed, and the messages arrive. The removed node's old disk is rejected.
 #[tokio::test]
 async fn a_node_joins_and_another_leaves() -> Result<()> {
     // Nodes look every second where files belong, not every minute.
     let setup = Setup::nodes(4).shards(4).alone();
     let setup = setup.toml("[storage]\nreclaim_ms = 60000");
-    let mut lab = Lab::prepare(setup, |config| config.founders(3))?;
+    let mut cluster = TestCluster::prepare(setup, |config| config.founders(3))?;
     for k in 1..=3 {
-        lab.cluster.node_mut(k).start()?;
+        cluster.local.node_mut(k).start()?;
     }
     for k in 1..=3 {
-        lab.cluster.node_mut(k).wait_ready().await?;
+        cluster.local.node_mut(k).wait_ready().await?;
     }
-    let cli = Cli::new(&lab.cluster, lab.directory())?;
+    let cli = Cli::new(&cluster.local, cluster.directory())?;
     for user in [ANN, BOB] {
         let add = ["account", "add", user, "--device", "phone"];
         cli.run(&add).await?.expect(cli::OK)?;
@@ -127,8 +127,8 @@ async fn a_node_joins_and_another_leaves() -> Result<()> {
     let photo = format!("{PHOTOS}coffee.jpg");
     let send_photo = ["send", "--as", ANN, "--to", BOB, "--file", &photo, ""];
     cli.run(&send_photo).await?.expect(cli::OK)?;
-    lab.cluster.node_mut(4).start()?;
-    lab.cluster.node_mut(4).wait_ready().await?;
+    cluster.local.node_mut(4).start()?;
+    cluster.local.node_mut(4).wait_ready().await?;
     wait_for(&cli, &["node-1", "node-2", "node-3", "node-4"], 4).await?;
 
     let removed = cli
@@ -136,24 +136,24 @@ async fn a_node_joins_and_another_leaves() -> Result<()> {
         .await?
         .expect(cli::OK)?;
     ensure!(removed.stdout.contains("has left"), "{}", removed.stdout);
-    let copies = copies(&lab, &[2, 3, 4])?;
+    let copies = copies(&cluster, &[2, 3, 4])?;
     ensure!(copies == 3, "{copies} copies of the photograph");
     until(LIMIT, "the removed node says so", async || {
-        let answer = lab.cluster.node(1).get("/readyz").await?;
-        Ok(answer.body.contains("has left the cluster").then_some(()))
+        let response = cluster.local.node(1).get("/readyz").await?;
+        Ok(response.body.contains("has left the cluster").then_some(()))
     })
     .await?;
-    lab.kill(1).await?;
+    cluster.kill(1).await?;
     wait_for(&cli, &["node-2", "node-3", "node-4"], 4).await?;
     send(&cli, "to the others").await?;
     let texts = ["to three nodes", "coffee.jpg (48 kB)", "to the others"];
     expect_messages(&cli, &texts).await?;
 
-    lab.cluster.node_mut(1).start()?;
-    let ended = lab.cluster.node_mut(1).wait_ready().await.err();
+    cluster.local.node_mut(1).start()?;
+    let ended = cluster.local.node_mut(1).wait_ready().await.err();
     let ended = ended.context("the removed node is ready")?.to_string();
     ensure!(ended.contains("has left its cluster"), "{ended}");
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// The texts of the messages that a phone receives, up to this one.
@@ -174,18 +174,18 @@ async fn receive(phone: &Client, last: &str) -> Result<Vec<String>> {
 
 /// Goal: after the loss of most disks the cluster continues with what is left, but only if an administrator says so, and nothing that is
 /// sent later is lost. Method: three nodes. Bob's phone is away. His tablet has a message that node 1 lacks, and the other two nodes
-/// lose their disks. Recovery is refused until the lost nodes are named, and refused if a named node runs. The phone gets the message
+/// lose their disks. Recovery is rejected until the lost nodes are named, and rejected if a named node runs. The phone gets the message
 /// that has waited, both get all new ones, and the lost disks stay out.
 #[tokio::test]
 async fn a_majority_is_lost_and_given_up() -> Result<()> {
-    let mut lab = Lab::start(Setup::nodes(3).shards(2).alone()).await?;
-    let cli = Cli::new(&lab.cluster, lab.directory())?;
+    let mut cluster = TestCluster::start(Setup::nodes(3).shards(2).alone()).await?;
+    let cli = Cli::new(&cluster.local, cluster.directory())?;
     for user in [ANN, BOB] {
         let add = ["account", "add", user, "--device", "phone"];
         cli.run(&add).await?.expect(cli::OK)?;
     }
-    let tablet = lab.add_device(BOB, "tablet").await?;
-    let tablet = Client::connect(lab.anywhere(&tablet).attach(AttachOptions::default()))?;
+    let tablet = cluster.add_device(BOB, "tablet").await?;
+    let tablet = Client::connect(cluster.anywhere(&tablet).attach(AttachOptions::default()))?;
     send(&cli, "still here").await?;
     receive(&tablet, "still here").await?;
     let recover = async |shard: &str, options: &[&str]| {
@@ -197,15 +197,15 @@ async fn a_majority_is_lost_and_given_up() -> Result<()> {
         ("0", &[][..], "needs no recovery"),
         ("meta", &lost[..], "node-2 answers"),
     ] {
-        let refused = recover(shard, lost).await?.expect(cli::REFUSED)?;
-        ensure!(refused.stderr.contains(why), "{}", refused.stderr);
+        let rejected = recover(shard, lost).await?.expect(cli::REJECTED)?;
+        ensure!(rejected.stderr.contains(why), "{}", rejected.stderr);
     }
-    lab.kill(1).await?;
+    cluster.kill(1).await?;
     send(&cli, "only on lost disks").await?;
     receive(&tablet, "only on lost disks").await?;
-    lab.kill(2).await?;
-    lab.kill(3).await?;
-    lab.cluster.node_mut(1).start()?;
+    cluster.kill(2).await?;
+    cluster.kill(3).await?;
+    cluster.local.node_mut(1).start()?;
 
     let told = until(LIMIT, "node 1 answers", async || {
         let told = recover("all", &[&lost[..], &["--dry-run"]].concat()).await?;
@@ -215,8 +215,8 @@ async fn a_majority_is_lost_and_given_up() -> Result<()> {
     let loses = told.matches("loses what was accepted after").count();
     ensure!(loses == 3, "{told}");
     for shard in ["0", "meta"] {
-        let refused = recover(shard, &[]).await?.expect(cli::REFUSED)?;
-        ensure!(refused.stderr.contains("--lost"), "{}", refused.stderr);
+        let rejected = recover(shard, &[]).await?.expect(cli::REJECTED)?;
+        ensure!(rejected.stderr.contains("--lost"), "{}", rejected.stderr);
     }
     recover("all", &lost).await?.expect(cli::OK)?;
     let new = ["one", "two", "three"];
@@ -230,26 +230,26 @@ async fn a_majority_is_lost_and_given_up() -> Result<()> {
     let told = status.stdout.matches("was recovered from node-1").count();
     ensure!(told == 3, "{}", status.stdout);
 
-    lab.cluster.node_mut(2).start()?;
-    let ended = lab.cluster.node_mut(2).wait_ready().await.err();
+    cluster.local.node_mut(2).start()?;
+    let ended = cluster.local.node_mut(2).wait_ready().await.err();
     let ended = ended.context("the lost node is ready")?.to_string();
     ensure!(ended.contains("has left its cluster"), "{ended}");
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Goal: if most nodes run again without their stores, `shard recover` says what to do, and that
 /// advice works.
 #[tokio::test]
 async fn running_nodes_without_their_stores_are_no_majority() -> Result<()> {
-    let mut lab = Lab::start(Setup::nodes(3).shards(1)).await?;
-    let cli = Cli::new(&lab.cluster, lab.directory())?;
-    let cli = cli.admin_through(lab.cluster.node(1).admin_url());
-    lab.add_device(ANN, "phone").await?;
+    let mut cluster = TestCluster::start(Setup::nodes(3).shards(1)).await?;
+    let cli = Cli::new(&cluster.local, cluster.directory())?;
+    let cli = cli.admin_through(cluster.local.node(1).admin_url());
+    cluster.add_device(ANN, "phone").await?;
     for k in [2, 3] {
-        lab.kill(k).await?;
+        cluster.kill(k).await?;
     }
     for k in [2, 3] {
-        let node = lab.cluster.node_mut(k);
+        let node = cluster.local.node_mut(k);
         fs::remove_dir_all(node.data_dir().join("store"))?;
         node.start()?;
     }
@@ -264,13 +264,13 @@ async fn running_nodes_without_their_stores_are_no_majority() -> Result<()> {
     .await?;
 
     for k in [2, 3] {
-        lab.kill(k).await?;
+        cluster.kill(k).await?;
     }
     let recover = [&recover[..], &["--lost", "node-2,node-3"]].concat();
     until(LIMIT, "a recovery", async || {
         Ok((cli.run(&recover).await?.code == cli::OK).then_some(()))
     })
     .await?;
-    lab.add_device(BOB, "phone").await?;
-    lab.pass().await
+    cluster.add_device(BOB, "phone").await?;
+    cluster.pass().await
 }

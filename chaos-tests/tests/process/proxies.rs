@@ -1,6 +1,6 @@
 //! A node behind real nginx and HAProxy, with the configurations in `deploy/`.
 //!
-//! Clients connect from different loopback addresses. A second PIN for one number is refused only
+//! Clients connect from different loopback addresses. A second PIN for one number is rejected only
 //! if it is requested from the same address, which shows the address that the node sees.
 
 use std::fs;
@@ -14,7 +14,7 @@ use base64::engine::general_purpose::STANDARD;
 use prost::Message as _;
 use roost_chaos_tests::recording_client::{Witness, drained};
 use roost_chaos_tests::sms_inbox::Phones;
-use roost_chaos_tests::test_cluster::{Certificate, Lab, Setup, until, within};
+use roost_chaos_tests::test_cluster::{Certificate, Setup, TestCluster, until, within};
 use roost_chaos_tests::xmpp::{Account, HEADER, XmppClient};
 use roost_client::{Accounts, Credentials, Options, Trust};
 use roost_proto::accounts::RequestPinRequest;
@@ -42,7 +42,7 @@ const PIN_REQUESTS: [([u8; 4], bool); 3] = [
 #[tokio::test]
 async fn nginx_terminates_tls_and_reports_client_addresses() -> Result<()> {
     let site = Site::start("nginx.conf", Setup::nodes(1)).await?;
-    let directory = site.lab.directory().display();
+    let directory = site.cluster.directory().display();
     // Without these, nginx creates its temporary directories where only root may write.
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
     let temporary = temporary.map(|kind| format!("{kind}_temp_path {directory}/{kind};"));
@@ -62,7 +62,7 @@ async fn nginx_terminates_tls_and_reports_client_addresses() -> Result<()> {
     ]);
     let _nginx = site.spawn(nginx.arg(config)).await?;
     site.check_all_protocols().await?;
-    site.lab.pass().await
+    site.cluster.pass().await
 }
 
 /// Goal: the same for `deploy/haproxy.cfg`. The canary still reaches its node, although the client
@@ -70,7 +70,7 @@ async fn nginx_terminates_tls_and_reports_client_addresses() -> Result<()> {
 #[tokio::test]
 async fn haproxy_forwards_tcp_and_reports_client_addresses() -> Result<()> {
     let site = Site::start("haproxy.cfg", Setup::nodes(1).tls()).await?;
-    let health_port = format!("port {}", site.lab.cluster.node(1).http_address().port());
+    let health_port = format!("port {}", site.cluster.local.node(1).http_address().port());
     // Only root may change the user.
     let config = site.config(&[
         ("port 7600", &health_port),
@@ -87,16 +87,16 @@ async fn haproxy_forwards_tcp_and_reports_client_addresses() -> Result<()> {
     let features = exchange(stream, format!("{HEADER}</stream:stream>").as_bytes()).await?;
     ensure!(features.contains("<starttls"), "{features}");
     until(LIMIT, "a message of the canary", async || {
-        let arrived = site.lab.metric(1, "roost_canary_delay_seconds_count");
+        let arrived = site.cluster.metric(1, "roost_canary_delay_seconds_count");
         Ok(arrived.await?.filter(|count| *count > 0.0))
     })
     .await?;
-    site.lab.pass().await
+    site.cluster.pass().await
 }
 
 /// A node, and the addresses of the proxy in front of it.
 struct Site {
-    lab: Lab,
+    cluster: TestCluster,
     /// The proxy's configuration as shipped.
     shipped: String,
     certificate: PathBuf,
@@ -120,18 +120,18 @@ impl Site {
         }
         let (mut phones, has_certificate) = (Phones::start().await?, setup.tls);
         let setup = setup.shards(1).toml(settings);
-        let mut lab = Lab::prepare(setup, |config| phones.adapt(config))?;
+        let mut cluster = TestCluster::prepare(setup, |config| phones.adapt(config))?;
         if !has_certificate {
-            Certificate::make(lab.directory(), 90)?;
+            Certificate::make(cluster.directory(), 90)?;
         }
-        lab.cluster.start_all()?;
-        lab.cluster.wait_ready().await?;
+        cluster.local.start_all()?;
+        cluster.local.wait_ready().await?;
         let base_port = roost_local::free_base_port(4)?;
         let [web, grpc, xmpp, xmpps] =
             [1, 2, 3, 4].map(|k| (Ipv4Addr::LOCALHOST, base_port + k).into());
         Ok(Self {
-            certificate: lab.directory().join("tls.crt"),
-            lab,
+            certificate: cluster.directory().join("tls.crt"),
+            cluster,
             shipped,
             web,
             grpc,
@@ -143,7 +143,7 @@ impl Site {
 
     /// Writes the shipped configuration with this test's addresses, and further `replacements`.
     fn config(&self, replacements: &[(&str, &str)]) -> Result<PathBuf> {
-        let node = self.lab.cluster.node(1);
+        let node = self.cluster.local.node(1);
         let node_web = node
             .web_url()
             .rsplit('/')
@@ -173,7 +173,7 @@ impl Site {
             ensure!(text.contains(shipped), "the configuration has no {shipped}");
             text = text.replace(shipped, replacement);
         }
-        let file = self.lab.directory().join("proxy.conf");
+        let file = self.cluster.directory().join("proxy.conf");
         fs::write(&file, text)?;
         Ok(file)
     }
@@ -193,8 +193,8 @@ impl Site {
     }
 
     async fn check_all_protocols(&self) -> Result<()> {
-        let ann = self.lab.add_device(ANN, "phone").await?;
-        let bob = self.lab.add_device(BOB, "phone").await?;
+        let ann = self.cluster.add_device(ANN, "phone").await?;
+        let bob = self.cluster.add_device(BOB, "phone").await?;
         self.check_grpc_sessions(&ann, &bob).await?;
         self.check_public_urls(&ann).await?;
         self.check_client_addresses().await?;
@@ -208,11 +208,11 @@ impl Site {
             trust: Trust::File(self.certificate.clone()),
             ..Options::new(vec![format!("https://{}", self.grpc)], device.clone())
         };
-        let history = &self.lab.history;
+        let history = &self.cluster.history;
         let sender = Witness::connect(history, options(from))?;
         let pending = sender.send(BOB, "m-1", "through the proxy", None).await?;
-        let answer = sender.answer(pending, LIMIT).await?;
-        ensure!(answer.is_accepted(), "{answer:?}");
+        let response = sender.answer(pending, LIMIT).await?;
+        ensure!(response.is_accepted(), "{response:?}");
         let receiver = Witness::listen(history, options(to), None)?;
         receiver.receive(1, LIMIT).await?;
         drained(history, to);

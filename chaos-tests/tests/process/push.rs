@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
-use roost_chaos_tests::test_cluster::{Lab, Setup, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, within};
 use roost_client::wire::accounts::PushService;
 use roost_client::{Accounts, Answer, AttachOptions, Client, SendOptions, Status};
 use roost_local::{Texts, Wake};
@@ -14,29 +14,29 @@ async fn say(ann: &Client, urgent: bool) -> Result<Answer> {
         urgent,
         ..SendOptions::default()
     };
-    let answer = within(
+    let response = within(
         LIMIT,
         "the first tick",
         ann.send(BOB, "Are you there?", options),
     )
     .await??;
-    Ok(answer.await?)
+    Ok(response.await?)
 }
 
 /// Goal: a phone that sleeps is woken once, gets its messages, and is woken again for the next one, also if the push service fails for a
-/// while. Method: a webhook that refuses the first calls. An urgent message at the end shows that there was no other wake-up before it.
+/// while. Method: a webhook that rejects the first calls. An urgent message at the end shows that there was no other wake-up before it.
 #[tokio::test]
 async fn a_sleeping_phone_is_woken() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let mut texts = Texts::start(directory.path()).await?;
-    let mut lab = Lab::prepare(Setup::nodes(3), |config| config.texts(&texts))?;
-    lab.cluster.start_all()?;
-    lab.cluster.wait_ready().await?;
+    let mut cluster = TestCluster::prepare(Setup::nodes(3), |config| config.texts(&texts))?;
+    cluster.local.start_all()?;
+    cluster.local.wait_ready().await?;
     let (ann, bob) = (
-        lab.add_device(ANN, "phone").await?,
-        lab.add_device(BOB, "phone").await?,
+        cluster.add_device(ANN, "phone").await?,
+        cluster.add_device(BOB, "phone").await?,
     );
-    let accounts = Accounts::new(lab.cluster.client_urls())?.trust(lab.trust());
+    let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
     let account = accounts.login(&bob)?;
     account
         .set_push_target(PushService::Webhook, "Bob's old phone")
@@ -45,9 +45,9 @@ async fn a_sleeping_phone_is_woken() -> Result<()> {
         .set_push_target(PushService::Webhook, "Bob's phone")
         .await?;
 
-    let ann = Client::connect(lab.anywhere(&ann).watch())?;
-    texts.refuse_next(503);
-    texts.refuse_next(503);
+    let ann = Client::connect(cluster.anywhere(&ann).watch())?;
+    texts.reject_next(503);
+    texts.reject_next(503);
     let first = say(&ann, false).await?;
     let woken = |urgent| Wake {
         user: BOB.to_owned(),
@@ -58,7 +58,7 @@ async fn a_sleeping_phone_is_woken() -> Result<()> {
     ensure!(within(LIMIT, "a wake-up", texts.next_wake()).await? == woken(false));
     let second = say(&ann, false).await?;
 
-    let phone = Client::connect(lab.anywhere(&bob).attach(AttachOptions::default()))?;
+    let phone = Client::connect(cluster.anywhere(&bob).attach(AttachOptions::default()))?;
     let mut entries = phone.entries();
     for _ in 0..2 {
         let entry = within(LIMIT, "a message", entries.next()).await?;
@@ -66,8 +66,8 @@ async fn a_sleeping_phone_is_woken() -> Result<()> {
         phone.ack(cursor);
         within(LIMIT, "the commit of an ack", phone.acked(cursor)).await??;
     }
-    for answer in [first, second] {
-        let told = ann.wait_status(&answer, Status::Delivered);
+    for response in [first, second] {
+        let told = ann.wait_status(&response, Status::Delivered);
         within(LIMIT, "the second tick", told).await??;
     }
     phone.close().await;
@@ -78,5 +78,5 @@ async fn a_sleeping_phone_is_woken() -> Result<()> {
     say(&ann, true).await?;
     ensure!(within(LIMIT, "a call", texts.next_wake()).await? == woken(true));
     ann.close().await;
-    lab.pass().await
+    cluster.pass().await
 }

@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
-use roost_chaos_tests::test_cluster::{Lab, Setup, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, within};
 use roost_chaos_tests::xmpp::{Account, XmppClient, attribute};
 use roost_client::Relation::{Deletion, Edit, Reaction, Reply};
 use roost_client::{
@@ -68,15 +68,15 @@ async fn send(
     options: SendOptions,
 ) -> Result<Cursor> {
     let sending = client.send(to, text, options).await?;
-    let answer = within(LIMIT, "the answer", sending).await??;
-    answer.place.with_context(|| format!("{answer:?}"))
+    let response = within(LIMIT, "the answer", sending).await??;
+    response.place.with_context(|| format!("{response:?}"))
 }
 
 pub(crate) fn about(relation: Relation, author: &str, place: Cursor) -> SendOptions {
     let about = Reference {
         relation: relation.into(),
         author: author.to_owned(),
-        place: Some(place.into()),
+        message_ref: Some(place.into()),
     };
     SendOptions {
         about: Some(about),
@@ -88,14 +88,14 @@ fn check(came: &Delivery, text: &str, expected: SendOptions) -> Result<()> {
     let envelope = &came.envelope;
     let has_text = text_of(envelope).is_some_and(|it| it == text);
     ensure!(
-        has_text && envelope.about.as_deref() == expected.about.as_ref(),
+        has_text && envelope.relates_to.as_deref() == expected.about.as_ref(),
         "{envelope:?}"
     );
     Ok(())
 }
 
-async fn open(lab: &Lab, account: &Account, stanzas: &str) -> Result<XmppClient> {
-    let mut app = XmppClient::log_in(lab.cluster.node(1).xmpp_address(), account).await?;
+async fn open(cluster: &TestCluster, account: &Account, stanzas: &str) -> Result<XmppClient> {
+    let mut app = XmppClient::log_in(cluster.local.node(1).xmpp_address(), account).await?;
     app.bind().await?;
     app.say(stanzas).await?;
     Ok(app)
@@ -105,39 +105,39 @@ async fn open(lab: &Lab, account: &Account, stanzas: &str) -> Result<XmppClient>
 /// it is accepted, while Bob is away. Her next stream goes on with Bob's native client, with her phone, and in a group that she owns.
 #[tokio::test]
 async fn references_are_translated() -> Result<()> {
-    let lab = Lab::start(Setup::nodes(1)).await?;
+    let cluster = TestCluster::start(Setup::nodes(1)).await?;
     let (ann, bob) = (
-        lab.add_device(ANN, "phone").await?,
-        lab.add_device(BOB, "phone").await?,
+        cluster.add_device(ANN, "phone").await?,
+        cluster.add_device(BOB, "phone").await?,
     );
-    let accounts = Accounts::new(lab.cluster.client_urls())?;
+    let accounts = Accounts::new(cluster.local.client_urls())?;
     let account = Account::add(&accounts, &ann).await?;
     let attributes = format!("type='chat' to='{BOB}@localhost'");
     let stanzas = format!(
         "<presence/><message {attributes} id='a1'><body>Tee?</body></message><message {attributes} id='a2'><body>Tea?</body>\
          <replace {CORRECTIONS} id='a1'/></message>"
     );
-    let mut first = open(&lab, &account, &stanzas).await?;
-    lab.wait_queued(BOB, 2).await?;
+    let mut first = open(&cluster, &account, &stanzas).await?;
+    cluster.wait_queued(BOB, 2).await?;
     first.say("</stream:stream>").await?;
     first.until("</stream:stream>").await?;
 
     let carbons = "<iq type='set' id='c'><enable xmlns='urn:xmpp:carbons:2'/></iq><presence/>";
-    let native = Client::connect(lab.anywhere(&bob).attach(AttachOptions::default()))?;
+    let native = Client::connect(cluster.anywhere(&bob).attach(AttachOptions::default()))?;
     let mut pair = Pair {
-        app: open(&lab, &account, carbons).await?,
+        app: open(&cluster, &account, carbons).await?,
         entries: native.entries(),
         native,
         chat: ANN.to_owned(),
         attributes,
     };
     let withdrawn = pair.delivery().await?;
-    ensure!(withdrawn.envelope.is_withdrawn, "{withdrawn:?}");
+    ensure!(withdrawn.envelope.is_redacted, "{withdrawn:?}");
     let a1 = withdrawn.cursor();
     check(&pair.delivery().await?, "Tea?", about(Edit, ANN, a1))?;
     alone(&mut pair, a1).await?;
 
-    let phone = Client::connect(lab.anywhere(&ann))?;
+    let phone = Client::connect(cluster.anywhere(&ann))?;
     send(&phone, BOB, "", about(Deletion, ANN, a1)).await?;
     pair.app.until("<sent xmlns='urn:xmpp:carbons:2'>").await?;
     pair.app
@@ -151,7 +151,7 @@ async fn references_are_translated() -> Result<()> {
         .await?
         .group;
     in_room(&mut pair).await?;
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// `a1` is the place of a message that the app has sent in its earlier stream.
@@ -199,7 +199,7 @@ async fn in_room(pair: &mut Pair) -> Result<()> {
     pair.app.until("<subject/>").await?;
     pair.attributes = format!("type='groupchat' to='{room}'");
     let g1 = pair.app_says("g1", "<body>Cofee?</body>").await?;
-    let g1 = g1.envelope.place.context("no place")?.into();
+    let g1 = g1.envelope.message_ref.context("no place")?.into();
     let correction = format!("<body>Coffee?</body><replace {CORRECTIONS} id='g1'/>");
     check(
         &pair.app_says("g2", &correction).await?,

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
 use futures::future::try_join_all;
 use roost_chaos_tests::recording_client::{Witness, drained};
-use roost_chaos_tests::test_cluster::{Lab, Setup, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, within};
 use roost_client::{Event, Incoming};
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
@@ -23,7 +23,7 @@ pub(crate) const GRACE: Duration = Duration::from_secs(20);
 pub(crate) const BETWEEN: usize = 300;
 const ACK_EVERY: usize = 50;
 /// The reason that a drained session gets.
-const TOLD: &str = "GO_ELSEWHERE";
+const TOLD: &str = "REDIRECT";
 
 /// A sender's load on the cluster, until the test is over.
 #[derive(Clone, Debug, Default)]
@@ -38,42 +38,42 @@ pub(crate) struct Load {
 /// its clients must be told to connect elsewhere and do so.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rolling_restart_costs_a_reconnect() -> Result<()> {
-    let mut lab = Lab::start(Setup::nodes(3).alone()).await?;
+    let mut cluster = TestCluster::start(Setup::nodes(3).alone()).await?;
     let mut senders = Vec::new();
     for user in SENDERS {
-        senders.push(lab.add_device(user, "phone").await?);
+        senders.push(cluster.add_device(user, "phone").await?);
     }
     let listeners = [
-        lab.add_device(BOB, "phone").await?,
-        lab.add_device(CAROL, "phone").await?,
+        cluster.add_device(BOB, "phone").await?,
+        cluster.add_device(CAROL, "phone").await?,
     ];
     let load = Load::default();
     let mut sending = Vec::new();
     for device in &senders {
-        let witness = Witness::connect(&lab.history, lab.anywhere(device))?;
+        let witness = Witness::connect(&cluster.history, cluster.anywhere(device))?;
         sending.push(load.clone().send(witness));
     }
     let totals = [watch::Sender::new(None), watch::Sender::new(None)];
     let mut receiving = Vec::new();
     for (device, total) in listeners.iter().zip(&totals) {
-        let witness = Witness::listen(&lab.history, lab.anywhere(device), None)?;
+        let witness = Witness::listen(&cluster.history, cluster.anywhere(device), None)?;
         receiving.push(receive(witness, total.subscribe()));
     }
     // One client per node, which must leave only when it is told to.
     let mut seated = Vec::new();
     for k in 1..=3 {
         let user = format!("+1555002{k}");
-        let device = lab.add_device(&user, "phone").await?;
+        let device = cluster.add_device(&user, "phone").await?;
         seated.push(Witness::listen(
-            &lab.history,
-            lab.through(k, &device),
+            &cluster.history,
+            cluster.through(k, &device),
             None,
         )?);
     }
     let restarts = async {
         for (k, witness) in (1..=3).zip(&seated) {
             load.wait_accepted(BETWEEN).await?;
-            restart(&mut lab, k, witness).await?;
+            restart(&mut cluster, k, witness).await?;
         }
         load.wait_accepted(BETWEEN).await?;
         load.end();
@@ -89,17 +89,17 @@ async fn a_rolling_restart_costs_a_reconnect() -> Result<()> {
     let all = async { futures::try_join!(sending, try_join_all(receiving), restarts) };
     within(4 * LIMIT, "the load and three restarts", all).await??;
     for device in &listeners {
-        drained(&lab.history, device);
+        drained(&cluster.history, device);
     }
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Stops a node with SIGTERM and starts it again. Its client must be told to connect elsewhere, and do so at once.
-async fn restart(lab: &mut Lab, k: u16, seated: &Witness) -> Result<()> {
+async fn restart(cluster: &mut TestCluster, k: u16, seated: &Witness) -> Result<()> {
     seated.client().ready().await?;
     let mut events = seated.client().events();
-    lab.fault(format!("SIGTERM to node {k}"));
-    let node = lab.cluster.node_mut(k);
+    cluster.fault(format!("SIGTERM to node {k}"));
+    let node = cluster.local.node_mut(k);
     let name = node.name().to_owned();
     let told = async {
         let mut reason = String::new();
@@ -120,7 +120,7 @@ async fn restart(lab: &mut Lab, k: u16, seated: &Witness) -> Result<()> {
     let (reason, went_to) = told??;
     ensure!(reason.contains(TOLD), "not told to go elsewhere: {reason}");
     ensure!(went_to != name, "the client came back to {name}");
-    lab.restart(k).await
+    cluster.restart(k).await
 }
 
 impl Load {
@@ -143,7 +143,7 @@ impl Load {
     pub(crate) async fn send(self, witness: Witness) -> Result<[usize; 2]> {
         let mut pace = interval(PACE);
         pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut answers = futures::stream::FuturesUnordered::new();
+        let mut responses = futures::stream::FuturesUnordered::new();
         let mut sent = [0; 2];
         loop {
             let over = *self.over.borrow();
@@ -154,11 +154,11 @@ impl Load {
                     sent[number % 2] += 1;
                     let id = format!("m-{number}");
                     let pending = witness.send(to, &id, format!("message {number}"), None).await?;
-                    answers.push(witness.answer(pending, LIMIT));
+                    responses.push(witness.answer(pending, LIMIT));
                 }
-                Some(answer) = answers.next() => {
-                    let answer = answer?;
-                    ensure!(answer.is_accepted(), "{answer:?}");
+                Some(response) = responses.next() => {
+                    let response = response?;
+                    ensure!(response.is_accepted(), "{response:?}");
                     self.accepted.send_modify(|accepted| *accepted += 1);
                 }
                 else => return Ok(sent),

@@ -2,18 +2,18 @@
 
 use anyhow::{Result, ensure};
 use roost_chaos_tests::cli;
-use roost_chaos_tests::test_cluster::{Lab, Setup, until, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, until, within};
 use roost_client::{Client, Code, SendOptions};
 
 use crate::{ANN, BOB, LIMIT};
 
 /// Gives node 1 these settings, and waits until its log has this text.
-async fn reload(lab: &mut Lab, toml: &str, logged: &str) -> Result<()> {
-    let node = lab.cluster.node_mut(1);
+async fn reload(cluster: &mut TestCluster, toml: &str, logged: &str) -> Result<()> {
+    let node = cluster.local.node_mut(1);
     toml.clone_into(&mut node.overrides_mut().toml);
     node.reload()?;
     until(LIMIT, logged, async || {
-        Ok(lab.log(1)?.contains(logged).then_some(()))
+        Ok(cluster.log(1)?.contains(logged).then_some(()))
     })
     .await
 }
@@ -22,13 +22,13 @@ async fn reload(lab: &mut Lab, toml: &str, logged: &str) -> Result<()> {
 /// what needs a restart.
 #[tokio::test]
 async fn sighup_changes_limits_as_a_whole_or_not_at_all() -> Result<()> {
-    let mut lab = Lab::prepare(Setup::nodes(1).shards(2), |config| config)?;
+    let mut cluster = TestCluster::prepare(Setup::nodes(1).shards(2), |config| config)?;
     // These would override the file.
-    lab.cluster.node_mut(1).overrides_mut().env.clear();
-    lab.restart(1).await?;
-    let ann = Client::connect(lab.anywhere(&lab.add_device(ANN, "phone").await?))?;
-    lab.add_device(BOB, "phone").await?;
-    let refusal = async |to| {
+    cluster.local.node_mut(1).overrides_mut().env.clear();
+    cluster.restart(1).await?;
+    let ann = Client::connect(cluster.anywhere(&cluster.add_device(ANN, "phone").await?))?;
+    cluster.add_device(BOB, "phone").await?;
+    let rejection = async |to| {
         let sent = async { ann.send(to, "x", SendOptions::default()).await?.await };
         anyhow::Ok(
             within(LIMIT, "an answer", sent)
@@ -37,65 +37,70 @@ async fn sighup_changes_limits_as_a_whole_or_not_at_all() -> Result<()> {
                 .map(|error| error.code),
         )
     };
-    ensure!(refusal(BOB).await?.is_none());
+    ensure!(rejection(BOB).await?.is_none());
 
     let full = "[queue]\nentries_max = 1\n";
     reload(
-        &mut lab,
+        &mut cluster,
         &format!("{full}[log]\nfilter = '=,='"),
         "log.filter is not",
     )
     .await?;
     reload(
-        &mut lab,
+        &mut cluster,
         &format!("{full}[cluster]\nshards = 4"),
         "cluster.shards is 4",
     )
     .await?;
     reload(
-        &mut lab,
+        &mut cluster,
         &format!("{full}[cluster]\ntokens = 'secret'"),
         "a wrong type",
     )
     .await?;
-    ensure!(!lab.log(1)?.contains("secret"), "a token is in the log");
+    ensure!(!cluster.log(1)?.contains("secret"), "a token is in the log");
     ensure!(
-        refusal(BOB).await?.is_none(),
-        "a part of refused settings applies"
+        rejection(BOB).await?.is_none(),
+        "a part of rejected settings applies"
     );
 
-    let waits = "only with a restart: raft.election_ms";
-    reload(&mut lab, &format!("{full}[raft]\nelection_ms = 300"), waits).await?;
-    ensure!(refusal(BOB).await? == Some(Code::QueueFull));
-    let warnings = lab.admin()?.status().await?.warnings;
+    let waits = "only with a restart: raft.election_timeout_ms";
+    reload(
+        &mut cluster,
+        &format!("{full}[raft]\nelection_ms = 300"),
+        waits,
+    )
+    .await?;
+    ensure!(rejection(BOB).await? == Some(Code::QueueFull));
+    let warnings = cluster.admin()?.status().await?.warnings;
     ensure!(warnings.iter().any(|it| it.contains(waits)), "{warnings:?}");
 
     let slow = "[session]\nmessages_per_second = 1\n[log]\nfilter = 'info,openraft=off,h2=debug'";
-    reload(&mut lab, slow, "no longer sets queue.entries_max").await?;
+    reload(&mut cluster, slow, "no longer sets queue.entries_max").await?;
     let slow = format!("{slow}\n[queue]\nentries_max = 10000");
-    reload(&mut lab, &slow, "session.messages_per_second").await?;
+    reload(&mut cluster, &slow, "session.messages_per_second").await?;
     until(LIMIT, "the lower rate", async || {
-        ensure!(refusal(BOB).await?.is_none());
-        Ok(lab
+        ensure!(rejection(BOB).await?.is_none());
+        Ok(cluster
             .metric(1, "roost_session_limited_sends_total")
             .await?
             .filter(|sends| *sends > 0.0))
     })
     .await?;
     until(LIMIT, "the new filter", async || {
-        Ok(lab.log(1)?.contains("DEBUG").then_some(()))
+        Ok(cluster.log(1)?.contains("DEBUG").then_some(()))
     })
     .await?;
-    ensure!(lab.admin()?.status().await?.warnings.is_empty());
-    lab.forget().await
+    ensure!(cluster.admin()?.status().await?.warnings.is_empty());
+    cluster.forget().await
 }
 
 /// Goal: a member and a new node with another number of shards or replicas end with an error, and the new one does not join. Without
 /// these settings, both run.
 #[tokio::test]
 async fn the_numbers_of_shards_and_replicas_cannot_change() -> Result<()> {
-    let mut lab = Lab::prepare(Setup::nodes(2).shards(2), |config| config.founders(1))?;
-    lab.restart(1).await?;
+    let mut cluster = TestCluster::prepare(Setup::nodes(2).shards(2), |config| config.founders(1))?;
+    cluster.restart(1).await?;
     for (k, setting, error) in [
         (
             2,
@@ -109,22 +114,22 @@ async fn the_numbers_of_shards_and_replicas_cannot_change() -> Result<()> {
         ),
     ] {
         ensure!(
-            lab.admin()?.status().await?.nodes.len() == 1,
+            cluster.admin()?.status().await?.nodes.len() == 1,
             "the new node has joined"
         );
-        let node = lab.cluster.node_mut(k);
+        let node = cluster.local.node_mut(k);
         if node.is_running() {
             node.kill().await?;
         }
         node.overrides_mut().toml = format!("[cluster]\n{setting}");
         node.start()?;
         ensure!(within(LIMIT, "the node ends", node.wait()).await??.code() == Some(cli::USAGE));
-        ensure!(lab.log(k)?.contains(error), "{}", lab.log(k)?);
+        ensure!(cluster.log(k)?.contains(error), "{}", cluster.log(k)?);
     }
     for k in [1, 2] {
         "[cluster]\nshards = 0\nreplication_factor = 0"
-            .clone_into(&mut lab.cluster.node_mut(k).overrides_mut().toml);
-        lab.restart(k).await?;
+            .clone_into(&mut cluster.local.node_mut(k).overrides_mut().toml);
+        cluster.restart(k).await?;
     }
-    lab.pass().await
+    cluster.pass().await
 }

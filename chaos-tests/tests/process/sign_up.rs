@@ -54,8 +54,8 @@ impl Dev {
         let (mut keys, register) = self.cli.start_with_input(&words)?;
         let pin = self.pin_sent_to(phone).await?;
         let wrong = if pin.starts_with('0') { "1" } else { "0" };
-        let answers = format!("{wrong}{}\n{pin}\n", &pin[1..]);
-        keys.write_all(answers.as_bytes()).await?;
+        let responses = format!("{wrong}{}\n{pin}\n", &pin[1..]);
+        keys.write_all(responses.as_bytes()).await?;
         register.finish(LIMIT).await
     }
 
@@ -135,13 +135,7 @@ async fn a_person_manages_an_account() -> Result<()> {
         &["block", "--as", ANN, "news"],
         &["contact", "add", "--as", ANN, BOB, "--name", "Bob"],
         &[
-            "profile",
-            "--as",
-            ANN,
-            "--name",
-            "Ann",
-            "--picture",
-            &picture,
+            "profile", "--as", ANN, "--name", "Ann", "--avatar", &picture,
         ],
         &["block", "--as", BOB, ANN],
     ] {
@@ -167,11 +161,11 @@ async fn a_person_manages_an_account() -> Result<()> {
         profile == format!("Ann\t{PICTURE_BYTES} bytes of picture\n"),
         "{profile}"
     );
-    dev.send(BOB, ANN, "hello", cli::REFUSED).await?;
+    dev.send(BOB, ANN, "hello", cli::REJECTED).await?;
     dev.send(BOB, ANNS_NEXT, "hello", cli::OK).await?;
 
     let leave = ["unregister", ANNS_NEXT];
     dev.cli.run(&leave).await?.expect(cli::OK)?;
-    dev.send(BOB, ANNS_NEXT, "hello", cli::REFUSED).await?;
+    dev.send(BOB, ANNS_NEXT, "hello", cli::REJECTED).await?;
     dev.stop().await
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::recording_client::{Witness, drained};
-use roost_chaos_tests::test_cluster::{Lab, Setup, until, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, until, within};
 use roost_client::Credentials;
 use tokio::sync::watch;
 
@@ -26,7 +26,7 @@ const MEMORY_KIB_MAX: u64 = 160 << 10;
 /// queue lets one sender store the whole hoard, since a sender may fill half of a queue.
 const SETTINGS: &str = "
 [storage]
-reclaim_ms = 90000
+purge_deadline_ms = 90000
 [raft]
 snapshot_bytes_per_second = 134217728
 [queue]
@@ -42,21 +42,21 @@ bytes_max = 536870912
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_away_for_longer_than_the_log_comes_back_by_snapshot() -> Result<()> {
     let setup = Setup::nodes(3).shards(SHARDS).alone().toml(SETTINGS);
-    let mut lab = Lab::start(setup).await?;
-    let ann = lab.add_device(ANN, "phone").await?;
+    let mut cluster = TestCluster::start(setup).await?;
+    let ann = cluster.add_device(ANN, "phone").await?;
     let mut users = Vec::new();
     for shard in 0..SHARDS {
         let mut names = (0..).map(|number| format!("+1555000{number:04}"));
-        let user = names.find(|user| user != ANN && lab.shard_of(user) == shard);
+        let user = names.find(|user| user != ANN && cluster.shard_of(user) == shard);
         let user = user.context("no name for one of the shards")?;
-        users.push(lab.add_device(&user, "phone").await?);
+        users.push(cluster.add_device(&user, "phone").await?);
     }
     // No traffic to the user with the large queue, so that its shard's log cannot be purged before the snapshot is complete.
     let hoarder = users.pop().context("there are no users")?;
-    let sender = Witness::connect(&lab.history, lab.anywhere(&ann))?;
+    let sender = Witness::connect(&cluster.history, cluster.anywhere(&ann))?;
     let mut sent = to_all(&sender, &users, "before", &random_bodies(20, BODY_BYTES)).await?;
 
-    lab.kill(AWAY).await?;
+    cluster.kill(AWAY).await?;
     let hoard = random_bodies(HOARD, HOARD_BODY_BYTES);
     let hoarded = sender.send_all(&hoarder.user, "hoard", &hoard, LIMIT);
     hoarded.await?;
@@ -64,7 +64,7 @@ async fn a_node_away_for_longer_than_the_log_comes_back_by_snapshot() -> Result<
     sent += to_all(&sender, &users, "away", &random_bodies(20, BODY_BYTES)).await?;
     for k in (1..=3).filter(|k| *k != AWAY) {
         until(LIMIT, "the logs are purged", async || {
-            let kept = lab.metric(k, "roost_raft_log_bytes").await?;
+            let kept = cluster.metric(k, "roost_raft_log_bytes").await?;
             Ok(kept
                 .is_some_and(|kept| kept < BODY_BYTES as f64)
                 .then_some(()))
@@ -85,8 +85,8 @@ async fn a_node_away_for_longer_than_the_log_comes_back_by_snapshot() -> Result<
         anyhow::Ok(sent)
     };
     let returns = async {
-        lab.restart(AWAY).await?;
-        caught_up(&lab).await?;
+        cluster.restart(AWAY).await?;
+        caught_up(&cluster).await?;
         back.send_replace(true);
         anyhow::Ok(())
     };
@@ -94,23 +94,23 @@ async fn a_node_away_for_longer_than_the_log_comes_back_by_snapshot() -> Result<
         futures::try_join!(traffic, returns)
     });
     sent += both.await??.0;
-    came_by_snapshot(&lab).await?;
-    drain(&lab, &hoarder, HOARD).await?;
+    came_by_snapshot(&cluster).await?;
+    drain(&cluster, &hoarder, HOARD).await?;
 
     until(
         LEADS_WITHIN,
         "the node that was away leads again",
-        async || Ok((led_by(&lab, AWAY, &users).await? > 0).then_some(())),
+        async || Ok((led_by(&cluster, AWAY, &users).await? > 0).then_some(())),
     )
     .await?;
     let mut led = 0;
     let few = random_bodies(20, BODY_BYTES);
     for victim in (1..=3).filter(|k| *k != AWAY) {
-        lab.kill(victim).await?;
+        cluster.kill(victim).await?;
         sent += to_all(&sender, &users, &format!("without-{victim}"), &few).await?;
-        led += led_by(&lab, AWAY, &users).await?;
-        lab.restart(victim).await?;
-        caught_up(&lab).await?;
+        led += led_by(&cluster, AWAY, &users).await?;
+        cluster.restart(victim).await?;
+        caught_up(&cluster).await?;
     }
     ensure!(
         led > 0,
@@ -118,15 +118,15 @@ async fn a_node_away_for_longer_than_the_log_comes_back_by_snapshot() -> Result<
     );
     let each = sent / users.len();
     for user in &users {
-        drain(&lab, user, each).await?;
+        drain(&cluster, user, each).await?;
     }
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Checks that every replica of the node has installed a snapshot, one with the large queue, and that no node had it in
 /// memory.
-async fn came_by_snapshot(lab: &Lab) -> Result<()> {
-    let counted = async |name| anyhow::Ok(lab.metric(AWAY, name).await?.unwrap_or_default());
+async fn came_by_snapshot(cluster: &TestCluster) -> Result<()> {
+    let counted = async |name| anyhow::Ok(cluster.metric(AWAY, name).await?.unwrap_or_default());
     // A replica that is only a few entries behind counts as caught up, but may still be installing its snapshot.
     let all_installed = until(LIMIT, "all shards have come by snapshot", async || {
         let installed = counted("roost_raft_installed_snapshots_total").await?;
@@ -140,7 +140,7 @@ async fn came_by_snapshot(lab: &Lab) -> Result<()> {
         "node {AWAY} did not catch up by snapshot: {came} bytes"
     );
     for k in 1..=3 {
-        let highest = lab.highest_memory_kib(k)?;
+        let highest = cluster.highest_memory_kib(k)?;
         println!("node {k} had {highest} KiB in memory at most");
         ensure!(
             highest <= MEMORY_KIB_MAX,
@@ -151,19 +151,19 @@ async fn came_by_snapshot(lab: &Lab) -> Result<()> {
 }
 
 /// Receives everything in a user's queue through the node that was down.
-async fn drain(lab: &Lab, user: &Credentials, count: usize) -> Result<()> {
-    let listener = Witness::listen(&lab.history, lab.through(AWAY, user), None)?;
+async fn drain(cluster: &TestCluster, user: &Credentials, count: usize) -> Result<()> {
+    let listener = Witness::listen(&cluster.history, cluster.through(AWAY, user), None)?;
     let deliveries = listener.receive(count, LIMIT).await?;
     listener.ack(deliveries[count - 1].cursor(), LIMIT).await?;
-    drained(&lab.history, user);
+    drained(&cluster.history, user);
     Ok(())
 }
 
 /// Number of these users' shards that a node leads.
-async fn led_by(lab: &Lab, node: u16, users: &[Credentials]) -> Result<usize> {
+async fn led_by(cluster: &TestCluster, node: u16, users: &[Credentials]) -> Result<usize> {
     let mut led = 0;
     for user in users {
-        led += usize::from(lab.leader_of(&user.user).await? == node);
+        led += usize::from(cluster.leader_of(&user.user).await? == node);
     }
     Ok(led)
 }
@@ -183,13 +183,13 @@ async fn to_all(
 }
 
 /// Waits until every shard has a leader and three replicas, and none is far behind.
-async fn caught_up(lab: &Lab) -> Result<()> {
+async fn caught_up(cluster: &TestCluster) -> Result<()> {
     const LAG_MAX: u64 = 20;
     until(
         Duration::from_secs(30),
         "every replica has caught up",
         async || {
-            let status = lab.admin()?.status().await?;
+            let status = cluster.admin()?.status().await?;
             let near = status.shards.iter().all(|shard| {
                 let replicas = &shard.replicas;
                 !shard.leader.is_empty()

@@ -22,7 +22,7 @@ async fn waiting(cli: &Cli) -> Result<u64> {
 /// them again, and the queue is empty.
 #[tokio::test]
 async fn listening_without_ack_leaves_everything() -> Result<()> {
-    let (lab, cli) = stage().await?;
+    let (cluster, cli) = stage().await?;
     let send = ["send", "--as", ANN, "--to", BOB];
     cli.run_with_input(&send, b"one\ntwo\nthree\n")
         .await?
@@ -42,19 +42,22 @@ async fn listening_without_ack_leaves_everything() -> Result<()> {
     looking.interrupt()?;
     looking.finish(LIMIT).await?;
     ensure!(second == first, "{second:?} after {first:?}");
-    ensure!(lab.queued_entries(BOB).await? == 3, "an entry was removed");
+    ensure!(
+        cluster.queued_entries(BOB).await? == 3,
+        "an entry was removed"
+    );
     let entries = waiting(&cli).await?;
     ensure!(entries == 3, "{entries} entries in the status");
 
     let listen = ["listen", "--as", BOB, "--json", "--count", "3"];
     let third = cli.run(&listen).await?.expect(cli::OK)?.json()?;
     ensure!(third == first, "{third:?} after {first:?}");
-    lab.wait_queued(BOB, 0).await?;
+    cluster.wait_queued(BOB, 0).await?;
     until(LIMIT, "a status without entries", async || {
         Ok((waiting(&cli).await? == 0).then_some(()))
     })
     .await?;
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Goal: in `chat`, typed lines arrive and their ticks change, received messages are printed, and Ctrl-C ends it cleanly at
@@ -63,7 +66,7 @@ async fn listening_without_ack_leaves_everything() -> Result<()> {
 /// SIGINT to Ann's `chat` as soon as it is printed.
 #[tokio::test]
 async fn a_conversation_until_ctrl_c() -> Result<()> {
-    let (lab, cli) = stage().await?;
+    let (cluster, cli) = stage().await?;
     let (mut keys, mut chat) = cli.start_with_input(&["chat", "--as", ANN, BOB])?;
     keys.write_all(b"are you there?\n").await?;
     chat.shows("  #1 ✓", LIMIT).await?;
@@ -102,8 +105,8 @@ async fn a_conversation_until_ctrl_c() -> Result<()> {
     let told = bobs.json(LIMIT).await?;
     ensure!(told["status"] == "read", "{told}");
     bobs.finish(LIMIT).await?;
-    lab.wait_queued(ANN, 0).await?;
-    lab.pass().await
+    cluster.wait_queued(ANN, 0).await?;
+    cluster.pass().await
 }
 
 /// Goal: a line that was typed before the end of `chat` is sent, or its loss is reported. Method: lines from a pipe, up to
@@ -111,7 +114,7 @@ async fn a_conversation_until_ctrl_c() -> Result<()> {
 /// exit code.
 #[tokio::test]
 async fn a_conversation_leaves_no_line_behind() -> Result<()> {
-    let (lab, cli) = stage().await?;
+    let (cluster, cli) = stage().await?;
     let chat = ["chat", "--as", ANN, BOB];
     for lines in ["one\ntwo\n", "three\nfour\n/quit\nunsaid\n"] {
         let output = cli.run_with_input(&chat, lines.as_bytes()).await?;
@@ -129,19 +132,19 @@ async fn a_conversation_leaves_no_line_behind() -> Result<()> {
         column(&came, "body") == ["one", "two", "three", "four"],
         "{came:?}"
     );
-    lab.wait_queued(BOB, 0).await?;
+    cluster.wait_queued(BOB, 0).await?;
 
     let nowhere = cli.through("http://127.0.0.1:9");
     let lost = nowhere.run_with_input(&chat, b"five\n").await?;
     one_clear_line(&lost.expect(cli::UNAVAILABLE)?)?;
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Goal: `send` ends with its session, not at the next line, which may come hours later. Method: the device is removed while
 /// standard input is open and silent.
 #[tokio::test]
 async fn send_does_not_wait_for_a_line_that_it_cannot_send() -> Result<()> {
-    let (lab, cli) = stage().await?;
+    let (cluster, cli) = stage().await?;
     let words = ["send", "--as", ANN, "--to", BOB, "--json"];
     let (mut lines, mut send) = cli.start_with_input(&words)?;
     lines.write_all(b"hello\n").await?;
@@ -153,5 +156,5 @@ async fn send_does_not_wait_for_a_line_that_it_cannot_send() -> Result<()> {
         Ok(send.ended()?.then_some(()))
     })
     .await?;
-    lab.pass().await
+    cluster.pass().await
 }

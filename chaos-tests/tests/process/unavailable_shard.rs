@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures::future::try_join_all;
 use roost_chaos_tests::nemesis::clock::{self, Wrong};
 use roost_chaos_tests::recording_client::Witness;
-use roost_chaos_tests::test_cluster::{Lab, Setup, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, within};
 use roost_client::{Client, SendOptions};
 
 use crate::{ANN, LIMIT};
@@ -28,26 +28,27 @@ const A_MINUTE: Wrong = Wrong {
 /// one user of each shard with a majority. The latter messages are accepted at once, the others as soon as a node is back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shard_without_a_majority_holds_up_no_other() -> Result<()> {
-    let mut lab = Lab::start(Setup::nodes(5).shards(SHARDS).alone()).await?;
-    let holders = lab.holders().await?;
-    let (dead, silent) = victims(&holders, lab.shard_of(ANN)).context("no two nodes to kill")?;
+    let mut cluster = TestCluster::start(Setup::nodes(5).shards(SHARDS).alone()).await?;
+    let holders = cluster.holders().await?;
+    let (dead, silent) =
+        victims(&holders, cluster.shard_of(ANN)).context("no two nodes to kill")?;
     let has_majority = |shard: &u32| holders[shard].difference(&dead).count() > 1;
 
-    let ann = lab.add_device(ANN, "phone").await?;
+    let ann = cluster.add_device(ANN, "phone").await?;
     let mut silent_users = Vec::new();
-    for user in users_of(&lab, silent).take(SILENT_USERS) {
-        silent_users.push(lab.add_device(&user, "phone").await?.user);
+    for user in users_of(&cluster, silent).take(SILENT_USERS) {
+        silent_users.push(cluster.add_device(&user, "phone").await?.user);
     }
     let mut users = Vec::new();
     for shard in holders.keys().filter(|shard| has_majority(shard)) {
-        let user = users_of(&lab, *shard)
+        let user = users_of(&cluster, *shard)
             .next()
             .context("no name for one of the shards")?;
-        users.push(lab.add_device(&user, "phone").await?.user);
+        users.push(cluster.add_device(&user, "phone").await?.user);
     }
-    let sender = Witness::connect(&lab.history, lab.through(1, &ann))?;
+    let sender = Witness::connect(&cluster.history, cluster.through(1, &ann))?;
     for k in &dead {
-        lab.kill(*k).await?;
+        cluster.kill(*k).await?;
     }
 
     let pipelines = silent_users.iter().map(|to| fill(sender.client(), to));
@@ -64,10 +65,10 @@ async fn a_shard_without_a_majority_holds_up_no_other() -> Result<()> {
         }
     }
     let back = dead.first().context("no node was killed")?;
-    lab.restart(*back).await?;
+    cluster.restart(*back).await?;
     let accepted = within(LIMIT, "what had to wait", pipelines).await??;
     ensure!(accepted.iter().sum::<usize>() == SILENT_USERS * PIPELINE);
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Goal: with half of the nodes dead, a shard with a majority serves, also after its nodes have restarted. Found on clusters
@@ -76,40 +77,41 @@ async fn a_shard_without_a_majority_holds_up_no_other() -> Result<()> {
 /// majority.
 #[tokio::test]
 async fn a_shard_with_its_majority_needs_no_majority_of_the_cluster() -> Result<()> {
-    let mut lab = Lab::prepare(Setup::nodes(4).shards(SHARDS).alone(), |config| config)?;
+    let mut cluster =
+        TestCluster::prepare(Setup::nodes(4).shards(SHARDS).alone(), |config| config)?;
     for k in 1..=4 {
-        clock::prepare(&mut lab, k)?;
+        clock::prepare(&mut cluster, k)?;
     }
-    lab.cluster.start_all()?;
-    lab.cluster.wait_ready().await?;
-    let ann = lab.add_device(ANN, "phone").await?;
-    let holders = lab.holders().await?;
-    let alive: BTreeSet<u16> = holders[&lab.shard_of(ANN)]
+    cluster.local.start_all()?;
+    cluster.local.wait_ready().await?;
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let holders = cluster.holders().await?;
+    let alive: BTreeSet<u16> = holders[&cluster.shard_of(ANN)]
         .iter()
         .copied()
         .take(2)
         .collect();
     let mut users = Vec::new();
     for (shard, _) in holders.iter().filter(|(_, nodes)| alive.is_subset(nodes)) {
-        let user = users_of(&lab, *shard)
+        let user = users_of(&cluster, *shard)
             .next()
             .context("no name for one of the shards")?;
-        users.push(lab.add_device(&user, "phone").await?.user);
+        users.push(cluster.add_device(&user, "phone").await?.user);
     }
-    lab.fault(format!("kill -9 of all; nodes {alive:?} start again"));
-    lab.cluster.kill_all().await?;
+    cluster.fault(format!("kill -9 of all; nodes {alive:?} start again"));
+    cluster.local.kill_all().await?;
     for k in &alive {
-        A_MINUTE.tell(&lab, *k)?;
-        lab.cluster.node_mut(*k).start()?;
+        A_MINUTE.tell(&cluster, *k)?;
+        cluster.local.node_mut(*k).start()?;
     }
     let first = *alive.first().context("no node runs")?;
-    let sender = Witness::connect(&lab.history, lab.through(first, &ann))?;
+    let sender = Witness::connect(&cluster.history, cluster.through(first, &ann))?;
     for to in &users {
         sender
             .send_all(to, "half", &[b"hello".to_vec()], LIMIT)
             .await?;
     }
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Sends as many messages as a conversation may have unanswered, and returns how many are accepted in the end.
@@ -118,13 +120,16 @@ async fn fill(client: &Client, to: &str) -> Result<usize> {
     for _ in 0..PIPELINE {
         handles.push(client.send(to, "hello", SendOptions::default()).await?);
     }
-    let answers = try_join_all(handles).await?;
-    Ok(answers.iter().filter(|answer| answer.is_accepted()).count())
+    let responses = try_join_all(handles).await?;
+    Ok(responses
+        .iter()
+        .filter(|response| response.is_accepted())
+        .count())
 }
 
-fn users_of(lab: &Lab, shard: u32) -> impl Iterator<Item = String> {
+fn users_of(cluster: &TestCluster, shard: u32) -> impl Iterator<Item = String> {
     let names = (0..10_000).map(|number| format!("+1555000{number:04}"));
-    names.filter(move |user| user != ANN && lab.shard_of(user) == shard)
+    names.filter(move |user| user != ANN && cluster.shard_of(user) == shard)
 }
 
 /// Two nodes, not the first, whose death silences a shard, and that shard. The shard `spared` keeps its majority.

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use roost_chaos_tests::cli::{self, Cli};
 use roost_chaos_tests::nemesis::clock::{self, Wrong};
-use roost_chaos_tests::test_cluster::{Lab, Setup, until};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, until};
 
 use crate::LIMIT;
 
@@ -16,54 +16,54 @@ const TWO_DAYS: Wrong = Wrong {
 /// kill one, and advance the clocks. Neither the deadline nor `upgrade finish` raises the level.
 #[tokio::test]
 async fn the_level_does_not_rise_while_a_node_is_down() -> Result<()> {
-    let mut lab = Lab::start(Setup::nodes(3).shards(1)).await?;
-    let level = lab.admin()?.status().await?.active_level;
-    lab.cluster.kill_all().await?;
+    let mut cluster = TestCluster::start(Setup::nodes(3).shards(1)).await?;
+    let level = cluster.admin()?.status().await?.active_level;
+    cluster.local.kill_all().await?;
     for k in 1..=3 {
-        clock::prepare(&mut lab, k)?;
-        let env = &mut lab.cluster.node_mut(k).overrides_mut().env;
+        clock::prepare(&mut cluster, k)?;
+        let env = &mut cluster.local.node_mut(k).overrides_mut().env;
         env.insert("ROOST_FAILPOINT_NEXT_LEVEL".into(), "1".into());
     }
-    lab.cluster.start_all()?;
-    lab.cluster.wait_ready().await?;
-    let admin = lab.admin_through(1)?;
+    cluster.local.start_all()?;
+    cluster.local.wait_ready().await?;
+    let admin = cluster.admin_through(1)?;
     until(LIMIT, "the countdown", async || {
-        Ok((admin.status().await?.level_rises_ms > 0).then_some(()))
+        Ok((admin.status().await?.auto_upgrade_ms > 0).then_some(()))
     })
     .await?;
 
-    lab.kill(3).await?;
-    let cli = Cli::new(&lab.cluster, lab.directory())?;
-    let cli = cli.admin_through(lab.cluster.node(1).admin_url());
+    cluster.kill(3).await?;
+    let cli = Cli::new(&cluster.local, cluster.directory())?;
+    let cli = cli.admin_through(cluster.local.node(1).admin_url());
     let finish = async || {
-        let refused = until(LIMIT, "a leader of meta", async || {
+        let rejected = until(LIMIT, "a leader of meta", async || {
             let output = cli.run(&["upgrade", "finish"]).await?;
-            Ok([cli::OK, cli::REFUSED]
+            Ok([cli::OK, cli::REJECTED]
                 .contains(&output.code)
                 .then_some(output))
         });
-        let refused = refused.await?.expect(cli::REFUSED)?;
+        let rejected = rejected.await?.expect(cli::REJECTED)?;
         ensure!(
-            refused.stderr.contains("start node-3"),
+            rejected.stderr.contains("start node-3"),
             "{}",
-            refused.stderr
+            rejected.stderr
         );
         Ok(())
     };
     for k in [1, 2] {
-        TWO_DAYS.tell(&lab, k)?;
+        TWO_DAYS.tell(&cluster, k)?;
     }
-    // Each refusal takes two rounds of the controller, in which the deadline has passed.
+    // Each rejection takes two rounds of the controller, in which the deadline has passed.
     for _ in 0..3 {
         finish().await?;
     }
     ensure!(admin.status().await?.active_level == level);
 
-    lab.restart(3).await?;
+    cluster.restart(3).await?;
     until(LIMIT, "the upgrade ends", async || {
         Ok(admin.finish_upgrade().await.ok())
     })
     .await?;
     ensure!(admin.status().await?.active_level == level + 1);
-    lab.forget().await
+    cluster.forget().await
 }

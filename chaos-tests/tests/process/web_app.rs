@@ -9,11 +9,12 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
 use prost::Message as _;
 use roost_chaos_tests::cli::{self, Cli};
-use roost_chaos_tests::test_cluster::{Lab, Setup, until, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, until, within};
 use roost_chaos_tests::xmpp::Account;
 use roost_client::wire::accounts::Profile;
 use roost_client::{
-    Accounts, AttachOptions, Client, Credentials, Incoming, Kind, OwnAccount, SendOptions, file_of,
+    AccountClient, Accounts, AttachOptions, Client, Credentials, Incoming, Kind, SendOptions,
+    file_of,
 };
 use roost_local::Texts;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
@@ -29,10 +30,14 @@ const ANN: &str = "+4915100000001";
 const BOB: &str = "+4915100000002";
 
 /// Makes a group with everybody, sends a photograph there, and asks a question.
-async fn make_group(lab: &Lab, carol: &Credentials, account: &OwnAccount) -> Result<()> {
+async fn make_group(
+    cluster: &TestCluster,
+    carol: &Credentials,
+    account: &AccountClient,
+) -> Result<()> {
     let others = vec![ANN.to_owned(), BOB.to_owned()];
     let group = account.create_group("Sunday", others).await?;
-    let client = Client::connect(lab.anywhere(carol))?;
+    let client = Client::connect(cluster.anywhere(carol))?;
     let photo = photo();
     let file = account.upload(&photo, &group.group, |_, _| ()).await?;
     let options = SendOptions::default().kind(Kind::File);
@@ -62,29 +67,30 @@ async fn play_below(base_path: &str, script: &str, files: &Path, last: &Path) ->
     let modules = javascript_modules().await?;
     let directory = tempfile::tempdir()?;
     let mut texts = Texts::start(directory.path()).await?;
-    let web = format!("[web]\nfiles = {files:?}");
-    let mut lab = Lab::prepare(Setup::nodes(3), |config| config.texts(&texts).toml(web))?;
+    let web = format!("[web]\nstatic_dir = {files:?}");
+    let mut cluster =
+        TestCluster::prepare(Setup::nodes(3), |config| config.texts(&texts).toml(web))?;
     for k in 1..=3 {
-        let node = lab.cluster.node_mut(k);
+        let node = cluster.local.node_mut(k);
         let url = node.web_url() + base_path;
         node.overrides_mut().toml = format!("web.url = {url:?}");
     }
-    lab.cluster.start_all()?;
-    lab.cluster.wait_ready().await?;
+    cluster.local.start_all()?;
+    cluster.local.wait_ready().await?;
 
     let mut browser = Command::new("node");
     browser
         .current_dir(project())
         .env("ROOST_MODULES", modules)
         .arg(format!("web/tests/{script}"))
-        .arg(lab.cluster.node(1).web_url() + base_path)
+        .arg(cluster.local.node(1).web_url() + base_path)
         .args([ANN, BOB])
         .arg(last)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .kill_on_drop(true);
     let mut browser = browser.spawn().context("this test needs Node.js")?;
-    let mut answers = browser.stdin.take().context("standard input is no pipe")?;
+    let mut responses = browser.stdin.take().context("standard input is no pipe")?;
     let printed = browser
         .stdout
         .take()
@@ -92,27 +98,27 @@ async fn play_below(base_path: &str, script: &str, files: &Path, last: &Path) ->
     let mut printed = BufReader::new(printed).lines();
     let playing = async {
         loop {
-            let answer = tokio::select! {
+            let response = tokio::select! {
                 text = texts.next() => format!("{} {}\n", text.to, text.pin()),
                 line = printed.next_line() => match line?.as_deref() {
                     Some("kill the node") => {
-                        lab.kill(1).await?;
+                        cluster.kill(1).await?;
                         "killed\n".to_owned()
                     }
                     Some("start the node") => {
-                        lab.restart(1).await?;
+                        cluster.restart(1).await?;
                         "started\n".to_owned()
                     }
                     Some(other) => bail!("the browser says {other}"),
                     None => return anyhow::Ok(browser.wait().await?),
                 },
             };
-            answers.write_all(answer.as_bytes()).await?;
+            responses.write_all(response.as_bytes()).await?;
         }
     };
     let status = within(3 * LIMIT, "the end of the conversation", playing).await??;
     ensure!(status.success(), "{status}");
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// The directory with the chat.
@@ -186,22 +192,28 @@ async fn the_users_of_a_site_chat_in_its_page() -> Result<()> {
     // No other test has this address, so the port stays free.
     let address = TcpListener::bind("127.0.0.80:0")?.local_addr()?;
     let site = format!("http://{address}");
-    let web = format!("[web]\nfiles = {files:?}\norigins = ['{site}']");
-    let settings = format!("{web}\n[app]\nkeys = '{site}/jwks.json'");
-    let mut lab = Lab::prepare(Setup::nodes(1), |config| config.toml(settings))?;
-    lab.cluster.start_all()?;
-    lab.cluster.wait_ready().await?;
+    let web = format!("[web]\nstatic_dir = {files:?}\norigins = ['{site}']");
+    let settings = format!("{web}\n[app]\njwks = '{site}/jwks.json'");
+    let mut cluster = TestCluster::prepare(Setup::nodes(1), |config| config.toml(settings))?;
+    cluster.local.start_all()?;
+    cluster.local.wait_ready().await?;
 
-    let words = ["account", "token", "site", "--rights", "users,groups"];
-    let token = Cli::new(&lab.cluster, lab.directory())?.run(&words).await?;
+    let words = ["account", "token", "site", "--scopes", "users,groups"];
+    let token = Cli::new(&cluster.local, cluster.directory())?
+        .run(&words)
+        .await?;
     let mut browser = Command::new("node");
     browser
         .env("ROOST_MODULES", modules)
         .env("TOKEN", token.expect(cli::OK)?.stdout.trim())
-        .args(["web/tests/site.mjs", &lab.cluster.node(1).web_url(), &site])
+        .args([
+            "web/tests/site.mjs",
+            &cluster.local.node(1).web_url(),
+            &site,
+        ])
         .kill_on_drop(true);
     within(3 * LIMIT, "the end of the conversation", run(&mut browser)).await??;
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Makes a page with Converse.js, an XMPP client that was not written for Roost.
@@ -238,8 +250,13 @@ async fn page_with_converse(directory: &Path) -> Result<()> {
 }
 
 /// An account with a name, and a device for XMPP. Returns the phone number and the password.
-async fn login(lab: &Lab, accounts: &Accounts, phone: &str, name: &str) -> Result<String> {
-    let device = lab.add_device(phone, "phone").await?;
+async fn login(
+    cluster: &TestCluster,
+    accounts: &Accounts,
+    phone: &str,
+    name: &str,
+) -> Result<String> {
+    let device = cluster.add_device(phone, "phone").await?;
     let profile = Profile {
         name: name.to_owned(),
         ..Profile::default()
@@ -257,22 +274,22 @@ async fn two_people_talk_with_an_xmpp_client_in_a_browser() -> Result<()> {
     let modules = javascript_modules().await?;
     let files = tempfile::tempdir()?;
     page_with_converse(files.path()).await?;
-    let web = format!("[web]\nfiles = {:?}", files.path());
-    let mut lab = Lab::prepare(Setup::nodes(3), |config| config.toml(web))?;
-    lab.cluster.start_all()?;
-    lab.cluster.wait_ready().await?;
+    let web = format!("[web]\nstatic_dir = {:?}", files.path());
+    let mut cluster = TestCluster::prepare(Setup::nodes(3), |config| config.toml(web))?;
+    cluster.local.start_all()?;
+    cluster.local.wait_ready().await?;
 
-    let carol = lab.add_device(CAROL, "phone").await?;
-    let accounts = Accounts::new(lab.cluster.client_urls())?.trust(lab.trust());
+    let carol = cluster.add_device(CAROL, "phone").await?;
+    let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
     let account = accounts.login(&carol)?;
     let mut browser = Command::new("node");
     browser
         .current_dir(project())
         .env("ROOST_MODULES", modules)
         .arg("chaos-tests/converse/two_people.mjs")
-        .arg(lab.cluster.node(1).web_url())
-        .arg(login(&lab, &accounts, ANN, "Ann").await?)
-        .arg(login(&lab, &accounts, BOB, "Bob").await?)
+        .arg(cluster.local.node(1).web_url())
+        .arg(login(&cluster, &accounts, ANN, "Ann").await?)
+        .arg(login(&cluster, &accounts, BOB, "Bob").await?)
         .arg(photo())
         // Where to store pictures, for the documentation.
         .args(std::env::var_os("ROOST_PICTURES"))
@@ -280,7 +297,7 @@ async fn two_people_talk_with_an_xmpp_client_in_a_browser() -> Result<()> {
         .stdout(Stdio::piped())
         .kill_on_drop(true);
     let mut browser = browser.spawn().context("this test needs Node.js")?;
-    let mut answers = browser.stdin.take().context("standard input is no pipe")?;
+    let mut responses = browser.stdin.take().context("standard input is no pipe")?;
     let printed = browser
         .stdout
         .take()
@@ -291,18 +308,18 @@ async fn two_people_talk_with_an_xmpp_client_in_a_browser() -> Result<()> {
         while let Some(line) = printed.next_line().await? {
             match &line[..] {
                 "restart the node" => {
-                    lab.kill(1).await?;
-                    lab.restart(1).await?;
+                    cluster.kill(1).await?;
+                    cluster.restart(1).await?;
                     until(LIMIT, "both are connected again", async || {
-                        let sessions = lab.metric(1, SESSIONS).await?;
+                        let sessions = cluster.metric(1, SESSIONS).await?;
                         Ok((sessions == Some(2.0)).then_some(()))
                     })
                     .await?;
-                    answers.write_all(b"restarted\n").await?;
+                    responses.write_all(b"restarted\n").await?;
                 }
                 "make a group" => {
-                    make_group(&lab, &carol, &account).await?;
-                    answers.write_all(b"group\n").await?;
+                    make_group(&cluster, &carol, &account).await?;
+                    responses.write_all(b"group\n").await?;
                 }
                 _ => said.push(line),
             }
@@ -314,9 +331,9 @@ async fn two_people_talk_with_an_xmpp_client_in_a_browser() -> Result<()> {
         status.success() && said == ["they talk", "they still talk"],
         "{status}: {said:?}"
     );
-    let phone = Client::connect(lab.anywhere(&carol).attach(AttachOptions::default()))?;
+    let phone = Client::connect(cluster.anywhere(&carol).attach(AttachOptions::default()))?;
     let (mut entries, mut texts) = (phone.entries(), 0);
-    let (answer, file) = loop {
+    let (response, file) = loop {
         match within(LIMIT, "a photograph in the group", entries.next()).await? {
             Some(Incoming::Delivery(delivery)) => match file_of(&delivery.envelope) {
                 Some(file) => break (delivery.envelope, file),
@@ -326,11 +343,14 @@ async fn two_people_talk_with_an_xmpp_client_in_a_browser() -> Result<()> {
             None => bail!("the client has ended"),
         }
     };
-    ensure!(answer.from == ANN && !answer.group.is_empty(), "{answer:?}");
+    ensure!(
+        response.from == ANN && !response.group.is_empty(),
+        "{response:?}"
+    );
     ensure!(texts == 1, "{texts} texts");
-    let saving = account.download(ANN, &file, lab.directory(), |_, _| ());
+    let saving = account.download(ANN, &file, cluster.directory(), |_, _| ());
     let saved = within(LIMIT, "a download", saving).await??;
     let same = std::fs::read(saved)? == std::fs::read(photo())?;
     ensure!(same, "the photograph has changed");
-    lab.pass().await
+    cluster.pass().await
 }

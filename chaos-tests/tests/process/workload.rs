@@ -1,7 +1,7 @@
 //! Many users at once, without faults.
 
 use anyhow::{Result, ensure};
-use roost_chaos_tests::test_cluster::{Lab, Setup};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster};
 use roost_chaos_tests::workload::{self, Plan};
 
 use crate::{ANN, BOB, CAROL, LIMIT};
@@ -10,7 +10,7 @@ use crate::{ANN, BOB, CAROL, LIMIT};
 /// promise. Method: run the seeded workload on three nodes and check its history.
 #[tokio::test]
 async fn an_ordinary_day_keeps_every_promise() -> Result<()> {
-    let lab = Lab::start(Setup::nodes(3).alone()).await?;
+    let cluster = TestCluster::start(Setup::nodes(3).alone()).await?;
     let mut cast = Vec::new();
     for (user, device) in [
         (ANN, "phone"),
@@ -19,7 +19,7 @@ async fn an_ordinary_day_keeps_every_promise() -> Result<()> {
         (BOB, "laptop"),
         (CAROL, "phone"),
     ] {
-        cast.push(lab.add_device(user, device).await?);
+        cast.push(cluster.add_device(user, device).await?);
     }
     let plan = Plan {
         seed: 1,
@@ -28,7 +28,7 @@ async fn an_ordinary_day_keeps_every_promise() -> Result<()> {
         clients: 3,
         limit: LIMIT,
     };
-    let totals = workload::run(&lab.history, &lab.servers(), &cast, plan).await?;
+    let totals = workload::run(&cluster.history, &cluster.servers(), &cast, plan).await?;
     ensure!(totals.accepted == 1500, "{totals:?}");
-    lab.pass().await
+    cluster.pass().await
 }

@@ -6,7 +6,7 @@ use std::process::Stdio;
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
 use roost_chaos_tests::recording_client::Witness;
-use roost_chaos_tests::test_cluster::{Lab, Setup, until, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, until, within};
 use roost_chaos_tests::xmpp::{Account, HEADER, XmppClient, attribute};
 use roost_client::{
     Accounts, AttachOptions, Client, Credentials, Incoming, Subscription, Trust, text_of,
@@ -20,14 +20,14 @@ use crate::examples::Python;
 use crate::{ANN, BOB, LIMIT};
 
 /// A device with a password, for an XMPP client.
-async fn add(lab: &Lab, phone: &Credentials) -> Result<Account> {
-    let accounts = Accounts::new(lab.cluster.client_urls())?.trust(lab.trust());
+async fn add(cluster: &TestCluster, phone: &Credentials) -> Result<Account> {
+    let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
     Account::add(&accounts, phone).await
 }
 
 /// Starts the example client, which uses slixmpp, at node `k`.
 fn start(
-    lab: &Lab,
+    cluster: &TestCluster,
     python: &Python,
     k: u16,
     account: &Account,
@@ -37,11 +37,14 @@ fn start(
     client
         .env("PASSWORD", &account.password)
         .args(["--address", &format!("{}@localhost", account.user)])
-        .args(["--server", &lab.cluster.node(k).xmpp_address().to_string()])
+        .args([
+            "--server",
+            &cluster.local.node(k).xmpp_address().to_string(),
+        ])
         .args(["--timeout", &LIMIT.as_secs().to_string()])
         .args(words)
         .stdout(Stdio::piped());
-    if let Trust::File(certificate) = lab.trust() {
+    if let Trust::File(certificate) = cluster.trust() {
         client.arg("--ca").arg(certificate);
     }
     let mut child = client.spawn()?;
@@ -67,22 +70,28 @@ async fn rest(mut lines: Lines<BufReader<ChildStdout>>) -> Result<Vec<Value>> {
 #[tokio::test]
 async fn xmpp_and_native_clients_talk() -> Result<()> {
     let python = Python::prepare().await?;
-    let lab = Lab::start(Setup::nodes(3).tls()).await?;
+    let cluster = TestCluster::start(Setup::nodes(3).tls()).await?;
     let (ann, bob) = (
-        lab.add_device(ANN, "phone").await?,
-        lab.add_device(BOB, "phone").await?,
+        cluster.add_device(ANN, "phone").await?,
+        cluster.add_device(BOB, "phone").await?,
     );
-    let anns = add(&lab, &ann).await?;
-    let bobs = add(&lab, &bob).await?;
+    let anns = add(&cluster, &ann).await?;
+    let bobs = add(&cluster, &bob).await?;
     let to = format!("{BOB}@localhost");
-    let (_sender, mut sent) = start(&lab, &python, 1, &anns, &["--to", &to, "Good morning <&>"])?;
+    let (_sender, mut sent) = start(
+        &cluster,
+        &python,
+        1,
+        &anns,
+        &["--to", &to, "Good morning <&>"],
+    )?;
     let accepted = next(&mut sent).await?.context("no tick")?;
     let id = accepted["accepted"]
         .as_str()
         .context("no first tick")?
         .to_owned();
 
-    let (_receiver, came) = start(&lab, &python, 2, &bobs, &["--count", "1"])?;
+    let (_receiver, came) = start(&cluster, &python, 2, &bobs, &["--count", "1"])?;
     let came = rest(came).await?;
     ensure!(
         matches!(&came[..], [came] if came["body"] == "Good morning <&>" && came["id"] == *id),
@@ -93,7 +102,7 @@ async fn xmpp_and_native_clients_talk() -> Result<()> {
         matches!(&delivered[..], [tick] if tick["delivered"] == *id),
         "{delivered:?}"
     );
-    let phone = Client::connect(lab.anywhere(&bob).attach(AttachOptions::default()))?;
+    let phone = Client::connect(cluster.anywhere(&bob).attach(AttachOptions::default()))?;
     let mut entries = phone.entries();
     // The phone is also told that the desktop was added.
     let envelope = loop {
@@ -107,25 +116,25 @@ async fn xmpp_and_native_clients_talk() -> Result<()> {
         envelope.body == "Good morning <&>" && envelope.id == id,
         "{envelope:?}"
     );
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Goal: a second client, which speaks XMPP in its own way, works over both kinds of encryption. Method: go-sendxmpp sends a message
 /// over STARTTLS and one over direct TLS. (Its Debian version cannot receive: it fails when a server pings it.)
 #[tokio::test]
 async fn go_sendxmpp_sends() -> Result<()> {
-    let lab = Lab::start(Setup::nodes(1).tls()).await?;
+    let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
     let (ann, bob) = (
-        lab.add_device(ANN, "phone").await?,
-        lab.add_device(BOB, "phone").await?,
+        cluster.add_device(ANN, "phone").await?,
+        cluster.add_device(BOB, "phone").await?,
     );
-    let account = add(&lab, &ann).await?;
-    let Trust::File(certificate) = lab.trust() else {
+    let account = add(&cluster, &ann).await?;
+    let Trust::File(certificate) = cluster.trust() else {
         bail!("the node has no certificate");
     };
-    let phone = Client::connect(lab.anywhere(&bob).attach(AttachOptions::default()))?;
+    let phone = Client::connect(cluster.anywhere(&bob).attach(AttachOptions::default()))?;
     let mut entries = phone.entries();
-    let port = lab.cluster.node(1).xmpp_address().port();
+    let port = cluster.local.node(1).xmpp_address().port();
     for (port, option) in [(port, "--timeout=20"), (port + DIRECT_TLS, "--tls")] {
         let mut client = Command::new("go-sendxmpp")
             .env("SSL_CERT_FILE", &certificate)
@@ -148,7 +157,7 @@ async fn go_sendxmpp_sends() -> Result<()> {
         let text = text_of(&delivery.envelope).unwrap_or_default();
         ensure!(text.trim() == option, "{text}");
     }
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Goal: two people see when the other one is online and writes, and each other's names. Method: two clients of slixmpp at different
@@ -156,52 +165,52 @@ async fn go_sendxmpp_sends() -> Result<()> {
 #[tokio::test]
 async fn contacts_see_each_other() -> Result<()> {
     let python = Python::prepare().await?;
-    let lab = Lab::start(Setup::nodes(3).tls()).await?;
+    let cluster = TestCluster::start(Setup::nodes(3).tls()).await?;
     let (ann, bob) = (
-        lab.add_device(ANN, "phone").await?,
-        lab.add_device(BOB, "phone").await?,
+        cluster.add_device(ANN, "phone").await?,
+        cluster.add_device(BOB, "phone").await?,
     );
-    let anns = add(&lab, &ann).await?;
-    let bobs = add(&lab, &bob).await?;
+    let anns = add(&cluster, &ann).await?;
+    let bobs = add(&cluster, &bob).await?;
     let mut clients = python.command("chaos-tests/tests/process/slixmpp_contacts.py");
     clients
         .env("ANN", &anns.password)
         .env("BOB", &bobs.password);
     for (k, user) in [(1, ANN), (2, BOB)] {
-        let server = lab.cluster.node(k).xmpp_address().to_string();
+        let server = cluster.local.node(k).xmpp_address().to_string();
         clients.args([format!("{user}@localhost"), server]);
     }
-    if let Trust::File(certificate) = lab.trust() {
+    if let Trust::File(certificate) = cluster.trust() {
         clients.arg(certificate);
     }
     let status = within(3 * LIMIT, "the end of the clients", clients.status()).await??;
     ensure!(status.success(), "{status}");
 
-    let accounts = Accounts::new(lab.cluster.client_urls())?.trust(lab.trust());
+    let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
     let contacts = accounts.login(&ann)?.list_contacts().await?;
     ensure!(
-        matches!(&contacts[..], [bob] if bob.user == BOB && bob.sees && bob.is_seen),
+        matches!(&contacts[..], [bob] if bob.user == BOB && bob.is_subscribed && bob.is_subscriber),
         "{contacts:?}"
     );
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Goal: a client can be queried as soon as the server has echoed its presence. Method: a device
 /// connects many times, at each node, and another device of the user queries it at once.
 #[tokio::test]
 async fn a_query_reaches_a_client_that_has_just_come_online() -> Result<()> {
-    let lab = Lab::start(Setup::nodes(3)).await?;
-    let phone = lab.add_device(ANN, "phone").await?;
-    let asking = add(&lab, &phone).await?;
-    let accounts = Accounts::new(lab.cluster.client_urls())?.login(&phone)?;
+    let cluster = TestCluster::start(Setup::nodes(3)).await?;
+    let phone = cluster.add_device(ANN, "phone").await?;
+    let asking = add(&cluster, &phone).await?;
+    let accounts = Accounts::new(cluster.local.client_urls())?.login(&phone)?;
     let asked = Account {
         user: phone.user.clone(),
         password: accounts.add_password_device("tablet").await?.password,
     };
-    let mut sender = XmppClient::log_in(lab.cluster.node(1).xmpp_address(), &asking).await?;
+    let mut sender = XmppClient::log_in(cluster.local.node(1).xmpp_address(), &asking).await?;
     sender.bind().await?;
     for round in 0..15 {
-        let node = lab.cluster.node(1 + round % 3).xmpp_address();
+        let node = cluster.local.node(1 + round % 3).xmpp_address();
         let mut receiver = XmppClient::log_in(node, &asked).await?;
         receiver.bind().await?;
         receiver.say("<presence/>").await?;
@@ -218,7 +227,7 @@ async fn a_query_reaches_a_client_that_has_just_come_online() -> Result<()> {
         receiver.say("</stream:stream>").await?;
         receiver.until("</stream:stream>").await?;
     }
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Goal: a client library that was not written for Roost passes its own tests. Method: slixmpp's integration tests, for two people who
@@ -227,14 +236,14 @@ async fn a_query_reaches_a_client_that_has_just_come_online() -> Result<()> {
 async fn slixmpp_passes_its_own_tests() -> Result<()> {
     let python = Python::prepare().await?;
     let tests = python.source("slixmpp").await?.join("itests");
-    let lab = Lab::start(Setup::nodes(3).tls()).await?;
+    let cluster = TestCluster::start(Setup::nodes(3).tls()).await?;
     let mut runner = python.command("chaos-tests/tests/process/slixmpp_tests.py");
     runner.arg(tests);
     let (ann, bob) = (
-        lab.add_device(ANN, "phone").await?,
-        lab.add_device(BOB, "phone").await?,
+        cluster.add_device(ANN, "phone").await?,
+        cluster.add_device(BOB, "phone").await?,
     );
-    let accounts = Accounts::new(lab.cluster.client_urls())?.trust(lab.trust());
+    let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
     let (anns, bobs) = (accounts.login(&ann)?, accounts.login(&bob)?);
     anns.subscribe(BOB, Subscription::Subscribe).await?;
     bobs.subscribe(ANN, Subscription::Subscribe).await?;
@@ -242,23 +251,26 @@ async fn slixmpp_passes_its_own_tests() -> Result<()> {
         until(LIMIT, "the other one's question", async || {
             own.subscribe(other, Subscription::Subscribed).await?;
             let contacts = own.list_contacts().await?;
-            Ok(contacts.iter().any(|other| other.is_seen).then_some(()))
+            Ok(contacts
+                .iter()
+                .any(|other| other.is_subscriber)
+                .then_some(()))
         })
         .await?;
     }
     for (k, user, phone) in [(1, ANN, &ann), (2, BOB, &bob)] {
-        let account = add(&lab, phone).await?;
+        let account = add(&cluster, phone).await?;
         runner
             .env(format!("CI_ACCOUNT{k}"), format!("{user}@localhost"))
             .env(format!("CI_ACCOUNT{k}_PASSWORD"), account.password)
-            .arg(lab.cluster.node(k).xmpp_address().to_string());
+            .arg(cluster.local.node(k).xmpp_address().to_string());
     }
-    if let Trust::File(certificate) = lab.trust() {
+    if let Trust::File(certificate) = cluster.trust() {
         runner.arg(certificate);
     }
     let status = within(6 * LIMIT, "the end of the tests", runner.status()).await??;
     ensure!(status.success(), "{status}");
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Goal: a message that is on its way to an XMPP client when its node dies is not lost. Common XMPP servers lose it. Method: Bob's
@@ -267,28 +279,28 @@ async fn slixmpp_passes_its_own_tests() -> Result<()> {
 async fn a_killed_node_loses_no_message_to_an_xmpp_client() -> Result<()> {
     const MESSAGES: usize = 1000;
     let python = Python::prepare().await?;
-    let mut lab = Lab::start(Setup::nodes(3).tls()).await?;
+    let mut cluster = TestCluster::start(Setup::nodes(3).tls()).await?;
     let (ann, bob) = (
-        lab.add_device(ANN, "phone").await?,
-        lab.add_device(BOB, "phone").await?,
+        cluster.add_device(ANN, "phone").await?,
+        cluster.add_device(BOB, "phone").await?,
     );
-    let account = add(&lab, &bob).await?;
-    let sender = Witness::connect(&lab.history, lab.through(1, &ann))?;
+    let account = add(&cluster, &bob).await?;
+    let sender = Witness::connect(&cluster.history, cluster.through(1, &ann))?;
     let bodies = vec![b"hello".to_vec(); MESSAGES];
     sender.send_all(BOB, "m", &bodies, LIMIT).await?;
 
     let mut ids = BTreeSet::new();
     let mut note = |entry: &Value| ids.insert(entry["id"].as_str().unwrap_or_default().to_owned());
-    let (_first, mut came) = start(&lab, &python, 2, &account, &["--count", "1000000"])?;
+    let (_first, mut came) = start(&cluster, &python, 2, &account, &["--count", "1000000"])?;
     for _ in 0..MESSAGES / 10 {
         note(&next(&mut came).await?.context("the client has ended")?);
     }
-    lab.kill(2).await?;
+    cluster.kill(2).await?;
     // What the client had received before it noticed.
     for entry in rest(came).await? {
         note(&entry);
     }
-    let (mut second, mut came) = start(&lab, &python, 3, &account, &["--count", "1000000"])?;
+    let (mut second, mut came) = start(&cluster, &python, 3, &account, &["--count", "1000000"])?;
     let mut last = String::new();
     while last != format!("m-{MESSAGES}") {
         let entry = next(&mut came).await?.context("the client has ended")?;
@@ -302,34 +314,34 @@ async fn a_killed_node_loses_no_message_to_an_xmpp_client() -> Result<()> {
     let sent = (1..=MESSAGES).map(|number| format!("m-{number}"));
     let missing: Vec<String> = sent.filter(|id| !ids.contains(id)).collect();
     ensure!(missing.is_empty(), "{missing:?} did not arrive");
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// The port for connections that begin with TLS is so much higher than the one with STARTTLS.
 const DIRECT_TLS: u16 = 50;
 
 /// Everything that the node answers until it closes the connection.
-async fn answer(lab: &Lab, text: &str) -> Result<String> {
-    let mut stream = TcpStream::connect(lab.cluster.node(1).xmpp_address()).await?;
+async fn answer(cluster: &TestCluster, text: &str) -> Result<String> {
+    let mut stream = TcpStream::connect(cluster.local.node(1).xmpp_address()).await?;
     // The node may close the connection before it has read everything.
     let _ = stream.write_all(text.as_bytes()).await;
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     let _ = within(
         LIMIT,
         "the end of the stream",
-        stream.read_to_end(&mut answer),
+        stream.read_to_end(&mut response),
     )
     .await?;
-    Ok(String::from_utf8_lossy(&answer).into_owned())
+    Ok(String::from_utf8_lossy(&response).into_owned())
 }
 
 /// Goal: a hostile stream gets the error that the RFC names, and costs other clients nothing. Method: streams beside a client with
 /// a session.
 #[tokio::test]
 async fn hostile_streams_get_the_right_error() -> Result<()> {
-    let lab = Lab::start(Setup::nodes(1)).await?;
-    let ann = lab.add_device(ANN, "phone").await?;
-    let client = Witness::connect(&lab.history, lab.anywhere(&ann))?;
+    let cluster = TestCluster::start(Setup::nodes(1)).await?;
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let client = Witness::connect(&cluster.history, cluster.anywhere(&ann))?;
     client.client().ready().await?;
     let wrong = "<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' mechanism='PLAIN'>AGFubgBub3QgdGhlIHBhc3N3b3Jk</auth>";
     let laughs =
@@ -354,29 +366,29 @@ async fn hostile_streams_get_the_right_error() -> Result<()> {
         ),
     ];
     for (text, error) in cases {
-        let answer = answer(&lab, &text).await?;
+        let response = answer(&cluster, &text).await?;
         ensure!(
-            answer.contains(error) && answer.ends_with("</stream:stream>"),
-            "{text:.200}: {answer}"
+            response.contains(error) && response.ends_with("</stream:stream>"),
+            "{text:.200}: {response}"
         );
     }
     client.client().ready().await?;
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Goal: nothing is read that was sent before the encryption began (CVE-2011-0411 and its successors). Method: a password behind
 /// the request for TLS.
 #[tokio::test]
 async fn nothing_is_taken_over_from_before_tls() -> Result<()> {
-    let lab = Lab::start(Setup::nodes(1).tls()).await?;
+    let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
     let tls = "<starttls xmlns='urn:ietf:params:xml:ns:xmpp-tls'/>";
-    let injected = answer(&lab, &format!("{HEADER}{tls}{HEADER}")).await?;
+    let injected = answer(&cluster, &format!("{HEADER}{tls}{HEADER}")).await?;
     ensure!(
         injected.ends_with("<proceed xmlns='urn:ietf:params:xml:ns:xmpp-tls'/>"),
         "{injected}"
     );
     let plain = answer(
-        &lab,
+        &cluster,
         &format!("{HEADER}<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl'/>"),
     )
     .await?;
@@ -384,5 +396,5 @@ async fn nothing_is_taken_over_from_before_tls() -> Result<()> {
         plain.contains("this server needs STARTTLS") && !plain.contains("PLAIN"),
         "{plain}"
     );
-    lab.pass().await
+    cluster.pass().await
 }

@@ -5,7 +5,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use futures::FutureExt as _;
 use roost_chaos_tests::recording_client::{Pending, Witness, drained};
-use roost_chaos_tests::test_cluster::{Lab, Setup, until, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, until, within};
 use roost_client::Credentials;
 
 use crate::sync_faults::{Fault, failing_device};
@@ -16,7 +16,7 @@ use crate::{ANN, BOB, INTERNAL, LIMIT};
 const MESSAGES: usize = 200;
 
 struct Stage {
-    lab: Lab,
+    cluster: TestCluster,
     sender: Witness,
     bob: Credentials,
     sent: usize,
@@ -24,12 +24,12 @@ struct Stage {
 
 impl Stage {
     async fn start(nodes: u16) -> Result<Self> {
-        let lab = Lab::start(Setup::nodes(nodes).alone()).await?;
-        let ann = lab.add_device(ANN, "phone").await?;
-        let bob = lab.add_device(BOB, "phone").await?;
+        let cluster = TestCluster::start(Setup::nodes(nodes).alone()).await?;
+        let ann = cluster.add_device(ANN, "phone").await?;
+        let bob = cluster.add_device(BOB, "phone").await?;
         let mut stage = Self {
-            sender: Witness::connect(&lab.history, lab.anywhere(&ann))?,
-            lab,
+            sender: Witness::connect(&cluster.history, cluster.anywhere(&ann))?,
+            cluster,
             bob,
             sent: 0,
         };
@@ -40,8 +40,8 @@ impl Stage {
     /// Sends `count` messages in one pipeline and waits until all are accepted.
     async fn send(&mut self, count: usize) -> Result<()> {
         for pending in self.begin(count).await? {
-            let answer = self.sender.answer(pending, LIMIT).await?;
-            ensure!(answer.is_accepted(), "{answer:?}");
+            let response = self.sender.answer(pending, LIMIT).await?;
+            ensure!(response.is_accepted(), "{response:?}");
         }
         Ok(())
     }
@@ -57,8 +57,8 @@ impl Stage {
     }
 
     fn pid(&self, k: u16) -> Result<u32> {
-        self.lab
-            .cluster
+        self.cluster
+            .local
             .node(k)
             .pid()
             .context("the node is not running")
@@ -66,38 +66,42 @@ impl Stage {
 
     /// Checks that Bob gets every message, once and in order.
     async fn listen(self) -> Result<()> {
-        let listener = Witness::listen(&self.lab.history, self.lab.anywhere(&self.bob), None)?;
+        let listener = Witness::listen(
+            &self.cluster.history,
+            self.cluster.anywhere(&self.bob),
+            None,
+        )?;
         let deliveries = listener.receive(self.sent, LIMIT).await?;
         listener
             .ack(deliveries[self.sent - 1].cursor(), LIMIT)
             .await?;
-        drained(&self.lab.history, &self.bob);
-        self.lab.pass().await
+        drained(&self.cluster.history, &self.bob);
+        self.cluster.pass().await
     }
 }
 
 /// Checks that the node ends by itself, logs the reason, and leaves the mark.
-async fn ends(lab: &mut Lab, k: u16, why: &str) -> Result<()> {
-    let node = lab.cluster.node_mut(k);
+async fn ends(cluster: &mut TestCluster, k: u16, why: &str) -> Result<()> {
+    let node = cluster.local.node_mut(k);
     let status = within(LIMIT, "the end of the node", node.wait()).await??;
-    let log = lab.log(k)?;
+    let log = cluster.log(k)?;
     ensure!(status.code() == Some(INTERNAL), "{status}: {log}");
     ensure!(log.contains(why), "the log does not say {why:?}: {log}");
-    let mark = failure_mark(&lab.cluster.node(k).data_dir());
+    let mark = failure_mark(&cluster.local.node(k).data_dir());
     ensure!(mark.exists(), "there is no {}", mark.display());
     Ok(())
 }
 
-/// Starts the node with failing syncs: it must refuse, and keep the mark. Then starts it with working syncs.
-async fn restart_refused_then_healed(lab: &mut Lab, k: u16) -> Result<()> {
-    let trace = lab.directory().join("refused.strace");
-    let node = lab.cluster.node_mut(k);
+/// Starts the node with failing syncs: it must reject, and keep the mark. Then starts it with working syncs.
+async fn restart_rejected_then_healed(cluster: &mut TestCluster, k: u16) -> Result<()> {
+    let trace = cluster.directory().join("rejected.strace");
+    let node = cluster.local.node_mut(k);
     let mark = failure_mark(&node.data_dir());
     node.overrides_mut().prefix = failing_device(&trace);
     node.start()?;
-    let status = within(LIMIT, "the refusal", node.wait()).await??;
+    let status = within(LIMIT, "the rejection", node.wait()).await??;
     let injected = std::fs::read_to_string(&trace)?.contains("(INJECTED)");
-    let log = lab.log(k)?;
+    let log = cluster.log(k)?;
     ensure!(injected, "no sync failed");
     ensure!(
         !status.success(),
@@ -105,8 +109,8 @@ async fn restart_refused_then_healed(lab: &mut Lab, k: u16) -> Result<()> {
     );
     ensure!(log.contains("still fails its test"), "{log}");
     ensure!(mark.exists(), "the mark was removed");
-    lab.cluster.node_mut(k).overrides_mut().prefix.clear();
-    lab.restart(k).await?;
+    cluster.local.node_mut(k).overrides_mut().prefix.clear();
+    cluster.restart(k).await?;
     ensure!(!mark.exists(), "the mark is still there");
     Ok(())
 }
@@ -117,22 +121,22 @@ async fn restart_refused_then_healed(lab: &mut Lab, k: u16) -> Result<()> {
 #[tokio::test]
 async fn a_failed_sync_ends_the_node_until_the_device_is_well() -> Result<()> {
     let mut stage = Stage::start(3).await?;
-    let leader = stage.lab.leader_of(BOB).await?;
-    let fault = Fault::fail(stage.pid(leader)?, stage.lab.directory()).await?;
+    let leader = stage.cluster.leader_of(BOB).await?;
+    let fault = Fault::fail(stage.pid(leader)?, stage.cluster.directory()).await?;
     stage
-        .lab
+        .cluster
         .fault(format!("every sync of node {leader} fails"));
     stage.send(MESSAGES).await?;
-    ends(&mut stage.lab, leader, "a sync failed").await?;
+    ends(&mut stage.cluster, leader, "a sync failed").await?;
     fault.prove_failed()?;
     fault.heal();
     stage.send(MESSAGES).await?;
-    restart_refused_then_healed(&mut stage.lab, leader).await?;
+    restart_rejected_then_healed(&mut stage.cluster, leader).await?;
     // With another node killed, this node is needed for a majority.
     let other = leader % 3 + 1;
-    stage.lab.kill(other).await?;
+    stage.cluster.kill(other).await?;
     stage.send(MESSAGES).await?;
-    stage.lab.restart(other).await?;
+    stage.cluster.restart(other).await?;
     stage.listen().await
 }
 
@@ -142,24 +146,24 @@ async fn a_failed_sync_ends_the_node_until_the_device_is_well() -> Result<()> {
 #[tokio::test]
 async fn nothing_is_answered_after_a_failed_sync() -> Result<()> {
     let mut stage = Stage::start(1).await?;
-    let fault = Fault::fail(stage.pid(1)?, stage.lab.directory()).await?;
-    stage.lab.fault("every sync fails");
+    let fault = Fault::fail(stage.pid(1)?, stage.cluster.directory()).await?;
+    stage.cluster.fault("every sync fails");
     let pending = stage.begin(MESSAGES).await?;
     let sender = &stage.sender;
-    let mut answers: Vec<_> = pending
+    let mut responses: Vec<_> = pending
         .into_iter()
         .map(|pending| Box::pin(sender.answer(pending, LIMIT)))
         .collect();
-    ends(&mut stage.lab, 1, "a sync failed").await?;
+    ends(&mut stage.cluster, 1, "a sync failed").await?;
     fault.prove_failed()?;
-    for answer in &mut answers {
-        ensure!(answer.now_or_never().is_none(), "a message was answered");
+    for response in &mut responses {
+        ensure!(response.now_or_never().is_none(), "a message was answered");
     }
     fault.heal();
-    restart_refused_then_healed(&mut stage.lab, 1).await?;
-    for answer in answers {
-        let answer = answer.await?;
-        ensure!(answer.is_accepted(), "{answer:?}");
+    restart_rejected_then_healed(&mut stage.cluster, 1).await?;
+    for response in responses {
+        let response = response.await?;
+        ensure!(response.is_accepted(), "{response:?}");
     }
     stage.listen().await
 }
@@ -170,32 +174,32 @@ async fn nothing_is_answered_after_a_failed_sync() -> Result<()> {
 #[tokio::test]
 async fn a_node_whose_disk_hangs_can_be_stopped() -> Result<()> {
     let mut stage = Stage::start(1).await?;
-    let fault = Fault::hang(stage.pid(1)?, stage.lab.directory()).await?;
-    stage.lab.fault("no sync returns");
+    let fault = Fault::hang(stage.pid(1)?, stage.cluster.directory()).await?;
+    stage.cluster.fault("no sync returns");
     let pending = stage.begin(MESSAGES).await?;
     let sender = &stage.sender;
-    let mut answers: Vec<_> = pending
+    let mut responses: Vec<_> = pending
         .into_iter()
         .map(|pending| Box::pin(sender.answer(pending, LIMIT)))
         .collect();
     run(Command::new("kill").arg(stage.pid(1)?.to_string()))?;
     until(LIMIT, "the node gives up its disk", async || {
-        let log = stage.lab.log(1)?;
+        let log = stage.cluster.log(1)?;
         Ok(log.contains("the process ends now").then_some(()))
     })
     .await?;
-    for answer in &mut answers {
-        ensure!(answer.now_or_never().is_none(), "a message was answered");
+    for response in &mut responses {
+        ensure!(response.now_or_never().is_none(), "a message was answered");
     }
     // A thread that strace holds cannot die, even if its process is killed.
     fault.heal();
-    let node = stage.lab.cluster.node_mut(1);
+    let node = stage.cluster.local.node_mut(1);
     let status = within(LIMIT, "the end of the node", node.wait()).await??;
     ensure!(status.code() == Some(INTERNAL), "{status}");
-    stage.lab.restart(1).await?;
-    for answer in answers {
-        let answer = answer.await?;
-        ensure!(answer.is_accepted(), "{answer:?}");
+    stage.cluster.restart(1).await?;
+    for response in responses {
+        let response = response.await?;
+        ensure!(response.is_accepted(), "{response:?}");
     }
     stage.listen().await
 }
@@ -207,39 +211,41 @@ async fn a_node_whose_disk_hangs_can_be_stopped() -> Result<()> {
 async fn a_hung_sync_moves_leaderships_and_the_node_rejoins() -> Result<()> {
     const STALLS: &str = "roost_storage_sync_stalls_total";
     let mut stage = Stage::start(3).await?;
-    let leader = stage.lab.leader_of(BOB).await?;
-    let before = stage.lab.metric(leader, STALLS).await?;
-    let fault = Fault::hang(stage.pid(leader)?, stage.lab.directory()).await?;
-    stage.lab.fault(format!("no sync of node {leader} returns"));
+    let leader = stage.cluster.leader_of(BOB).await?;
+    let before = stage.cluster.metric(leader, STALLS).await?;
+    let fault = Fault::hang(stage.pid(leader)?, stage.cluster.directory()).await?;
+    stage
+        .cluster
+        .fault(format!("no sync of node {leader} returns"));
     // The other nodes answer, whichever node was asked first.
     stage.send(MESSAGES).await?;
-    let lab = &stage.lab;
+    let cluster = &stage.cluster;
     until(LIMIT, "the node notices the stall", async || {
-        Ok((lab.metric(leader, STALLS).await? > before).then_some(()))
+        Ok((cluster.metric(leader, STALLS).await? > before).then_some(()))
     })
     .await?;
-    let next = stage.lab.leader_of(BOB).await?;
+    let next = stage.cluster.leader_of(BOB).await?;
     ensure!(
         next != leader,
         "node {leader} leads although its disk hangs"
     );
     ensure!(
-        stage.lab.cluster.node_mut(leader).is_running(),
+        stage.cluster.local.node_mut(leader).is_running(),
         "the process ended because of a hanging sync"
     );
     fault.heal();
-    stage.lab.fault("its syncs return");
-    stage.lab.cluster.node_mut(leader).wait_ready().await?;
+    stage.cluster.fault("its syncs return");
+    stage.cluster.local.node_mut(leader).wait_ready().await?;
     let other = (1..=3)
         .find(|k| *k != leader && *k != next)
         .context("there is no third node")?;
-    stage.lab.kill(other).await?;
+    stage.cluster.kill(other).await?;
     within(
         LIMIT,
         "messages with the node that hung",
         stage.send(MESSAGES),
     )
     .await??;
-    stage.lab.restart(other).await?;
+    stage.cluster.restart(other).await?;
     stage.listen().await
 }

@@ -7,8 +7,8 @@ use anyhow::{Context as _, Result, ensure};
 use futures::FutureExt as _;
 use futures::future::LocalBoxFuture;
 use roost_chaos_tests::recording_client::{Pending, Witness, drained};
-use roost_chaos_tests::test_cluster::{Lab, Setup, until, within};
-use roost_client::{Answer, Code, Credentials, Refusal, Trouble};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, until, within};
+use roost_client::{Answer, Code, ConnectionState, Credentials, ServerError};
 
 use crate::tmpfs::{Room, failure_mark};
 use crate::{ANN, BOB, CAROL, INTERNAL, LIMIT};
@@ -21,7 +21,7 @@ const KEPT: usize = 20;
 const TTL: Duration = Duration::from_secs(3);
 
 struct Stage {
-    lab: Lab,
+    cluster: TestCluster,
     rooms: Vec<Room>,
     sender: Witness,
     bob: Credentials,
@@ -31,23 +31,23 @@ struct Stage {
 
 impl Stage {
     async fn start(toml: &str) -> Result<Self> {
-        let lab = Lab::prepare(Setup::nodes(3).toml(toml).alone(), |config| config)?;
-        let rooms = lab
-            .cluster
+        let cluster = TestCluster::prepare(Setup::nodes(3).toml(toml).alone(), |config| config)?;
+        let rooms = cluster
+            .local
             .nodes()
             .iter()
             .map(|node| Room::create(node.data_dir(), ROOM_MIB))
             .collect::<Result<Vec<_>>>()?;
-        let mut lab = lab;
-        lab.cluster.start_all()?;
-        lab.cluster.wait_ready().await?;
-        let ann = lab.add_device(ANN, "phone").await?;
+        let mut cluster = cluster;
+        cluster.local.start_all()?;
+        cluster.local.wait_ready().await?;
+        let ann = cluster.add_device(ANN, "phone").await?;
         Ok(Self {
-            sender: Witness::connect(&lab.history, lab.anywhere(&ann))?,
-            bob: lab.add_device(BOB, "phone").await?,
-            carol: lab.add_device(CAROL, "phone").await?,
+            sender: Witness::connect(&cluster.history, cluster.anywhere(&ann))?,
+            bob: cluster.add_device(BOB, "phone").await?,
+            carol: cluster.add_device(CAROL, "phone").await?,
             rooms,
-            lab,
+            cluster,
             sent: Cell::new(0),
         })
     }
@@ -68,16 +68,16 @@ impl Stage {
             pending.push(self.begin(100).await?);
         }
         for pending in pending {
-            let answer = self.sender.answer(pending, LIMIT).await?;
-            ensure!(answer.is_accepted(), "{answer:?}");
+            let response = self.sender.answer(pending, LIMIT).await?;
+            ensure!(response.is_accepted(), "{response:?}");
         }
         Ok(())
     }
 
     /// Waits until node `k` leads no shard.
     async fn sheds(&self, k: u16) -> Result<()> {
-        let name = self.lab.cluster.node(k).name();
-        let admin = self.lab.admin()?;
+        let name = self.cluster.local.node(k).name();
+        let admin = self.cluster.admin()?;
         until(LIMIT, "the node leads nothing", async || {
             let status = admin.status().await?;
             let own = status.nodes.iter().find(|node| node.name == name);
@@ -94,15 +94,19 @@ impl Stage {
 
     /// Checks that Bob gets every accepted message, once and in order.
     async fn listen(self) -> Result<()> {
-        let listener = Witness::listen(&self.lab.history, self.lab.anywhere(&self.bob), None)?;
+        let listener = Witness::listen(
+            &self.cluster.history,
+            self.cluster.anywhere(&self.bob),
+            None,
+        )?;
         let deliveries = listener.receive(self.sent.get(), LIMIT).await?;
         listener
             .ack(deliveries[self.sent.get() - 1].cursor(), LIMIT)
             .await?;
-        drained(&self.lab.history, &self.bob);
+        drained(&self.cluster.history, &self.bob);
         // A mounted directory cannot be removed.
         drop(self.rooms);
-        self.lab.pass().await
+        self.cluster.pass().await
     }
 }
 
@@ -114,14 +118,14 @@ impl Stage {
 async fn below_the_reserve_nothing_new_is_taken() -> Result<()> {
     let reserve = format!("[storage]\ndisk_reserve_percent = {RESERVE_PERCENT}\n");
     let stage = Stage::start(&reserve).await?;
-    let first = stage.lab.leader_of(BOB).await?;
+    let first = stage.cluster.leader_of(BOB).await?;
     stage.send(MESSAGES).await?;
     let bodies = vec![vec![b'k'; 100]; KEPT];
     stage.sender.send_all(CAROL, "kept", &bodies, LIMIT).await?;
 
     stage.room(first).fill_below(RESERVE_PERCENT)?;
     stage
-        .lab
+        .cluster
         .fault(format!("node {first} is below its reserve"));
     stage.sheds(first).await?;
     stage.send(MESSAGES).await?;
@@ -134,51 +138,55 @@ async fn below_the_reserve_nothing_new_is_taken() -> Result<()> {
     let second = first % 3 + 1;
     stage.room(second).take_inodes_below(RESERVE_PERCENT)?;
     stage
-        .lab
+        .cluster
         .fault(format!("node {second} has few inodes left"));
-    let refused = refused_for_room(&stage).await?;
+    let rejected = rejected_for_room(&stage).await?;
 
     // Within the reserve, Carol's acknowledged entries and expired entries are still removed.
-    let listener = Witness::listen(&stage.lab.history, stage.lab.anywhere(&stage.carol), None)?;
+    let listener = Witness::listen(
+        &stage.cluster.history,
+        stage.cluster.anywhere(&stage.carol),
+        None,
+    )?;
     let deliveries = listener.receive(KEPT, LIMIT).await?;
     listener.ack(deliveries[KEPT - 1].cursor(), LIMIT).await?;
     listener.close().await;
-    stage.lab.wait_queued(CAROL, 0).await?;
+    stage.cluster.wait_queued(CAROL, 0).await?;
     ensure!(
-        refusal(&stage.sender).is_some(),
+        rejection(&stage.sender).is_some(),
         "the disk had room again too early"
     );
 
     for k in [first, second] {
         stage.room(k).free()?;
     }
-    stage.lab.fault("there is room again");
-    let answer = refused.await?;
-    ensure!(answer.is_accepted(), "{answer:?}");
+    stage.cluster.fault("there is room again");
+    let response = rejected.await?;
+    ensure!(response.is_accepted(), "{response:?}");
     stage.send(MESSAGES).await?;
     stage.listen().await
 }
 
-/// Sends messages one after the other until one is refused with `DISK_LOW`. Returns the future of its final answer.
-async fn refused_for_room(stage: &Stage) -> Result<LocalBoxFuture<'_, Result<Answer>>> {
+/// Sends messages one after the other until one is rejected with `DISK_LOW`. Returns the future of its final answer.
+async fn rejected_for_room(stage: &Stage) -> Result<LocalBoxFuture<'_, Result<Answer>>> {
     loop {
         let pending = stage.begin(100).await?;
-        let mut answer = stage.sender.answer(pending, LIMIT).boxed_local();
-        let refused = until(LIMIT, "a refusal", async || Ok(refusal(&stage.sender)));
+        let mut response = stage.sender.answer(pending, LIMIT).boxed_local();
+        let rejected = until(LIMIT, "a rejection", async || Ok(rejection(&stage.sender)));
         tokio::select! {
-            answer = &mut answer => ensure!(answer?.is_accepted(), "the message got a final refusal"),
-            refusal = refused => {
-                let refusal = refusal?;
-                ensure!(refusal.code == Code::DiskLow && refusal.retryable, "{refusal:?}");
-                return Ok(answer);
+            response = &mut response => ensure!(response?.is_accepted(), "the message got a final rejection"),
+            rejection = rejected => {
+                let rejection = rejection?;
+                ensure!(rejection.code == Code::DiskLow && rejection.retryable, "{rejection:?}");
+                return Ok(response);
             }
         }
     }
 }
 
-fn refusal(sender: &Witness) -> Option<Refusal> {
+fn rejection(sender: &Witness) -> Option<ServerError> {
     match sender.client().trouble() {
-        Some(Trouble::Refused(refusal)) => Some(refusal),
+        Some(ConnectionState::Rejected(rejection)) => Some(rejection),
         _ => None,
     }
 }
@@ -194,21 +202,23 @@ async fn without_any_room_the_node_ends_and_comes_back() -> Result<()> {
     const BODIES_MAX: usize = 3_000;
     let mut stage = Stage::start("[storage]\ndisk_reserve_percent = 0\n").await?;
     stage.send(MESSAGES).await?;
-    let full = stage.lab.leader_of(BOB).await?;
+    let full = stage.cluster.leader_of(BOB).await?;
     stage.room(full).fill()?;
-    stage.lab.fault(format!("node {full} has no room at all"));
+    stage
+        .cluster
+        .fault(format!("node {full} has no room at all"));
     for _ in 0..BODIES_MAX {
         let pending = stage.begin(BODY_BYTES).await?;
-        let answer = stage.sender.answer(pending, LIMIT).await?;
-        ensure!(answer.is_accepted(), "{answer:?}");
-        if !stage.lab.cluster.node_mut(full).is_running() {
+        let response = stage.sender.answer(pending, LIMIT).await?;
+        ensure!(response.is_accepted(), "{response:?}");
+        if !stage.cluster.local.node_mut(full).is_running() {
             break;
         }
     }
-    let node = stage.lab.cluster.node_mut(full);
+    let node = stage.cluster.local.node_mut(full);
     let status = within(LIMIT, "the end of the node", node.wait()).await??;
     let mark = failure_mark(&node.data_dir());
-    let log = stage.lab.log(full)?;
+    let log = stage.cluster.log(full)?;
     ensure!(status.code() == Some(INTERNAL), "{status}: {log}");
     ensure!(log.contains("No space left on device"), "{log}");
     ensure!(mark.exists(), "there is no {}", mark.display());
@@ -216,20 +226,20 @@ async fn without_any_room_the_node_ends_and_comes_back() -> Result<()> {
     println!("its end gave back {} bytes", stage.room(full).available()?);
     stage.room(full).fill()?;
     stage.send(MESSAGES).await?;
-    let node = stage.lab.cluster.node_mut(full);
+    let node = stage.cluster.local.node_mut(full);
     node.start()?;
-    let status = within(LIMIT, "the refusal", node.wait()).await??;
-    let log = stage.lab.log(full)?;
+    let status = within(LIMIT, "the rejection", node.wait()).await??;
+    let log = stage.cluster.log(full)?;
     ensure!(!status.success(), "the node started on a full disk");
     ensure!(log.contains("still fails its test"), "{log}");
 
     stage.room(full).free()?;
-    stage.lab.restart(full).await?;
+    stage.cluster.restart(full).await?;
     ensure!(!mark.exists(), "the mark is still there");
     // With another node killed, this node is needed for a majority.
     let other = full % 3 + 1;
-    stage.lab.kill(other).await?;
+    stage.cluster.kill(other).await?;
     stage.send(MESSAGES).await?;
-    stage.lab.restart(other).await?;
+    stage.cluster.restart(other).await?;
     stage.listen().await
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use roost_chaos_tests::recording_client::{Witness, drained};
-use roost_chaos_tests::test_cluster::{Lab, Setup};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster};
 use roost_client::Credentials;
 use roost_local::Config;
 
@@ -22,7 +22,7 @@ const NO_SYNC: &str = "/usr/lib/x86_64-linux-gnu/libeatmydata.so";
 
 /// A cluster with a separate disk for each node.
 struct Stage {
-    lab: Lab,
+    cluster: TestCluster,
     disks: Vec<Disk>,
 }
 
@@ -31,32 +31,32 @@ async fn stage(adapt: impl FnOnce(Config) -> Config) -> Result<Stage> {
     let setup = Setup::nodes(3)
         .alone()
         .toml("[storage]\ndisk_reserve_percent = 0\n");
-    let lab = Lab::prepare(setup, adapt)?;
-    let disks = lab
-        .cluster
+    let cluster = TestCluster::prepare(setup, adapt)?;
+    let disks = cluster
+        .local
         .nodes()
         .iter()
         .map(|node| {
-            let image = lab.directory().join(format!("{}.ext4", node.name()));
+            let image = cluster.directory().join(format!("{}.ext4", node.name()));
             Disk::create(image, node.data_dir())
         })
         .collect::<Result<Vec<_>>>()?;
-    let mut stage = Stage { lab, disks };
-    stage.lab.cluster.start_all()?;
-    stage.lab.cluster.wait_ready().await?;
+    let mut stage = Stage { cluster, disks };
+    stage.cluster.local.start_all()?;
+    stage.cluster.local.wait_ready().await?;
     Ok(stage)
 }
 
 impl Stage {
     /// Sends until enough messages are accepted, cuts the power of all three nodes at that moment, and restores it.
     async fn lose_power_under_load(&mut self) -> Result<Vec<Credentials>> {
-        let lab = &mut self.lab;
-        let ann = lab.add_device(ANN, "phone").await?;
+        let cluster = &mut self.cluster;
+        let ann = cluster.add_device(ANN, "phone").await?;
         let mut offline = Vec::new();
         for user in USERS {
-            offline.push(lab.add_device(user, "phone").await?);
+            offline.push(cluster.add_device(user, "phone").await?);
         }
-        let sender = Witness::connect(&lab.history, lab.anywhere(&ann))?;
+        let sender = Witness::connect(&cluster.history, cluster.anywhere(&ann))?;
         let mut under_way = FuturesUnordered::new();
         let (mut sent, mut accepted) = (0, 0);
         while accepted < ACCEPTED {
@@ -67,11 +67,11 @@ impl Stage {
                 let pending = sender.send(to, &format!("m-{sent}"), body, None).await?;
                 under_way.push(sender.answer(pending, LIMIT));
             }
-            let answer = under_way
+            let response = under_way
                 .next()
                 .await
                 .context("no message is in flight")??;
-            ensure!(answer.is_accepted(), "{answer:?}");
+            ensure!(response.is_accepted(), "{response:?}");
             accepted += 1;
             if accepted == ACCEPTED - PIPELINE {
                 for disk in &self.disks {
@@ -79,9 +79,9 @@ impl Stage {
                 }
             }
         }
-        lab.fault("power loss of all");
+        cluster.fault("power loss of all");
         power_off(&self.disks)?;
-        lab.cluster.kill_all().await?;
+        cluster.local.kill_all().await?;
         for disk in &self.disks {
             disk.power_on()?;
         }
@@ -89,21 +89,21 @@ impl Stage {
     }
 
     async fn start_and_listen(&mut self, offline: &[Credentials]) -> Result<()> {
-        let lab = &mut self.lab;
-        lab.cluster.start_all()?;
-        lab.cluster.wait_ready().await?;
+        let cluster = &mut self.cluster;
+        cluster.local.start_all()?;
+        cluster.local.wait_ready().await?;
         for device in offline {
-            let queued = lab.queued_entries(&device.user).await? as usize;
-            let listener = Witness::listen(&lab.history, lab.anywhere(device), None)?;
+            let queued = cluster.queued_entries(&device.user).await? as usize;
+            let listener = Witness::listen(&cluster.history, cluster.anywhere(device), None)?;
             listener.receive(queued, LIMIT).await?;
-            drained(&lab.history, device);
+            drained(&cluster.history, device);
         }
-        lab.check()
+        cluster.check()
     }
 
-    fn a_node_refuses_its_store(&self) -> Result<bool> {
-        for node in self.lab.cluster.nodes() {
-            if self.lab.log(node.number())?.contains("damaged") {
+    fn a_node_rejects_its_store(&self) -> Result<bool> {
+        for node in self.cluster.local.nodes() {
+            if self.cluster.log(node.number())?.contains("damaged") {
                 return Ok(true);
             }
         }
@@ -119,9 +119,9 @@ async fn nothing_accepted_is_lost_with_the_power_of_all_nodes() -> Result<()> {
     let mut stage = stage(|config| config).await?;
     let offline = stage.lose_power_under_load().await?;
     stage.start_and_listen(&offline).await?;
-    let Stage { lab, disks } = stage;
+    let Stage { cluster, disks } = stage;
     drop(disks);
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Goal: the test above can fail. Method: the same with nodes whose syncs do nothing. Either messages must be missing, or
@@ -150,13 +150,13 @@ async fn without_syncs_power_loss_is_noticed() -> Result<()> {
     // Accounts are as durable as messages. Any other failure would be an error in the test.
     let lost = ["violations of the contract", "is not among the accounts"];
     ensure!(
-        lost.iter().any(|loss| noticed.contains(loss)) || stage.a_node_refuses_its_store()?,
+        lost.iter().any(|loss| noticed.contains(loss)) || stage.a_node_rejects_its_store()?,
         "neither the history nor a node shows the loss: {noticed}"
     );
     println!("without syncs the loss was noticed, as it should be: {noticed}");
-    let Stage { lab, disks } = stage;
+    let Stage { cluster, disks } = stage;
     drop(disks);
-    lab.forget().await
+    cluster.forget().await
 }
 
 fn install_no_sync() -> bool {

@@ -15,7 +15,7 @@ use super::{
 };
 
 /// Call [`begin`](Self::begin), have the server add the [`key`](Self::key), then call [`finish`](Self::finish). A
-/// refused or interrupted attempt can begin again, with the same key; [`Credentials::remove`] deletes the key. Until
+/// rejected or interrupted attempt can begin again, with the same key; [`Credentials::remove`] deletes the key. Until
 /// then the key is in `DIR/USER/.DEVICE_NAME.adding`, mode 0600.
 #[derive(Debug)]
 pub struct NewDevice {

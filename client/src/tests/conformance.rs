@@ -95,10 +95,10 @@ impl Model {
             ["hear", ref names @ ..] => self.hear(names).await,
             ["answer", name, is, seq] => {
                 let send = self.heard[name].clone();
-                self.chains.insert(send.chain, send.position);
+                self.chains.insert(send.producer_id, send.position);
                 self.session().answer(&send, status(is), number(seq)).await;
             }
-            ["refuse", name, why] => self.refuse(name, code(why)).await,
+            ["reject", name, why] => self.reject(name, code(why)).await,
             ["cut"] => self.session = None,
             ["goodbye", why] => {
                 let session = self.session.take().expect("a session");
@@ -142,10 +142,13 @@ impl Model {
                 _ => Status::Accepted,
             };
             self.sent.push(tokio::spawn(async move {
-                let answer = handle.await.expect("an answer");
-                let answer = client.wait_status(&answer, wanted).await.expect("settled");
-                let refusal = answer.error.map(|refusal| refusal.code.as_str_name());
-                let name = refusal.unwrap_or(answer.status.as_str_name());
+                let response = handle.await.expect("an answer");
+                let response = client
+                    .wait_status(&response, wanted)
+                    .await
+                    .expect("settled");
+                let rejection = response.error.map(|rejection| rejection.code.as_str_name());
+                let name = rejection.unwrap_or(response.status.as_str_name());
                 name.trim_start_matches("STATUS_").to_owned()
             }));
         }
@@ -169,18 +172,18 @@ impl Model {
         }
     }
 
-    async fn refuse(&mut self, name: &str, code: Code) {
+    async fn reject(&mut self, name: &str, code: Code) {
         let send = self.heard[name].clone();
-        let refusal = v1::Error {
+        let rejection = v1::Error {
             expected_position: u64::from(code == Code::PositionGap) * (self.taken(&send) + 1),
             ..error(code)
         };
-        if code == Code::UnknownChain {
-            self.chains.remove(&send.chain);
-        } else if !refusal.retryable && code != Code::Invalid {
-            self.chains.insert(send.chain, send.position);
+        if code == Code::UnknownProducer {
+            self.chains.remove(&send.producer_id);
+        } else if !rejection.retryable && code != Code::Invalid {
+            self.chains.insert(send.producer_id, send.position);
         }
-        self.session().refuse(&send, refusal).await;
+        self.session().reject(&send, rejection).await;
     }
 
     async fn acknowledge(&mut self, seq: u64) {
@@ -241,8 +244,8 @@ impl Model {
             client_frame::Frame::Ack(v1::Ack { cursor }) => {
                 self.acknowledged = cursor.expect("a cursor").seq;
                 let error = None;
-                let answer = server_frame::Frame::Ack(v1::AckAnswer { cursor, error });
-                self.session().say(answer).await;
+                let response = server_frame::Frame::Ack(v1::AckResponse { cursor, error });
+                self.session().say(response).await;
             }
             other => panic!("unexpected {other:?}"),
         }
@@ -250,7 +253,7 @@ impl Model {
     }
 
     fn taken(&self, send: &v1::Send) -> u64 {
-        *self.chains.get(&send.chain).unwrap_or(&0)
+        *self.chains.get(&send.producer_id).unwrap_or(&0)
     }
 
     fn session(&mut self) -> &mut Session {
@@ -281,7 +284,7 @@ fn receipt(is: &str, parts: &[&str]) -> v1::Receipt {
         status: status(is).into(),
         incarnation: 1,
         up_to_seq: seqs(parts).next().unwrap_or(0),
-        exactly: ranges(parts, "exactly:"),
+        ranges: ranges(parts, "exactly:"),
         lost: ranges(parts, "lost:"),
     }
 }

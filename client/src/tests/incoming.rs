@@ -32,7 +32,7 @@ async fn hear_ack(session: &mut Session) -> u64 {
 
 async fn commit(session: &Session, seq: u64) {
     session
-        .say(server_frame::Frame::Ack(v1::AckAnswer {
+        .say(server_frame::Frame::Ack(v1::AckResponse {
             cursor: Some(place(seq)),
             error: None,
         }))
@@ -65,8 +65,8 @@ async fn entries_that_come_again_are_dropped() {
     assert_eq!(take(&client, 2).await, [4, 5]);
 }
 
-/// A session refuses an acknowledgement of entries that only an earlier session delivered. A client that acknowledged
-/// right after a reconnect got a permanent refusal. Found by kills under load.
+/// A session rejects an acknowledgement of entries that only an earlier session delivered. A client that acknowledged
+/// right after a reconnect got a permanent rejection. Found by kills under load.
 #[tokio::test]
 async fn entries_of_an_earlier_session_are_acknowledged_after_they_are_delivered_again() {
     let mut server = Server::start().await;
@@ -126,9 +126,9 @@ async fn a_cursor_that_is_committed_already_is_still_acknowledged() {
     assert_eq!(hear_ack(&mut session).await, 3);
 }
 
-/// A permanent refusal is reported once, not once for each part of the acknowledgement.
+/// A permanent rejection is reported once, not once for each part of the acknowledgement.
 #[tokio::test]
-async fn a_refused_part_of_an_acknowledgement_ends_all_of_it() {
+async fn a_rejected_part_of_an_acknowledgement_ends_all_of_it() {
     let mut server = Server::start().await;
     let client = attached(&server);
     let session = server.welcome().await;
@@ -140,18 +140,18 @@ async fn a_refused_part_of_an_acknowledgement_ends_all_of_it() {
     session.entries([1, 2]).await;
     assert_eq!(hear_ack(&mut session).await, 2);
     session
-        .say(server_frame::Frame::Ack(v1::AckAnswer {
+        .say(server_frame::Frame::Ack(v1::AckResponse {
             cursor: Some(place(2)),
             error: Some(error(Code::Unauthenticated)),
         }))
         .await;
-    let refused = soon(client.acked(cursor(3))).await;
-    assert!(matches!(refused, Err(Error::Refused(_))), "{refused:?}");
+    let rejected = soon(client.acked(cursor(3))).await;
+    assert!(matches!(rejected, Err(Error::Rejected(_))), "{rejected:?}");
     session.hear_nothing_for(Duration::from_millis(60)).await;
 }
 
 #[tokio::test]
-async fn a_refused_acknowledgement_is_told_and_not_repeated() {
+async fn a_rejected_acknowledgement_is_told_and_not_repeated() {
     let mut server = Server::start().await;
     let client = attached(&server);
     let mut events = client.events();
@@ -159,23 +159,25 @@ async fn a_refused_acknowledgement_is_told_and_not_repeated() {
     client.ack(cursor(9));
     assert_eq!(hear_ack(&mut session).await, 9);
     session
-        .say(server_frame::Frame::Ack(v1::AckAnswer {
+        .say(server_frame::Frame::Ack(v1::AckResponse {
             // The cursor of the request. It must not count as committed.
             cursor: Some(place(9)),
             error: Some(error(Code::BadCursor)),
         }))
         .await;
-    let refused = soon(client.acked(cursor(9))).await;
-    assert!(matches!(refused, Err(Error::Refused(refusal)) if refusal.code == Code::BadCursor));
+    let rejected = soon(client.acked(cursor(9))).await;
+    assert!(
+        matches!(rejected, Err(Error::Rejected(rejection)) if rejection.code == Code::BadCursor)
+    );
     while let Some(event) = soon(events.next()).await {
-        if matches!(event, Ok(Event::AckRefused(_))) {
+        if matches!(event, Ok(Event::AckRejected(_))) {
             break;
         }
     }
     session.hear_nothing_for(Duration::from_millis(60)).await;
 }
 
-/// A read mark waits for the acknowledgement before it, and is retried after a retryable refusal.
+/// A read mark waits for the acknowledgement before it, and is retried after a retryable rejection.
 #[tokio::test]
 async fn a_read_mark_follows_its_acknowledgement() {
     let mut server = Server::start().await;
@@ -194,7 +196,7 @@ async fn a_read_mark_follows_its_acknowledgement() {
             };
             assert_eq!(mark.up_to, Some(place(2)));
             session
-                .say(server_frame::Frame::Read(v1::ReadAnswer {
+                .say(server_frame::Frame::Read(v1::ReadResponse {
                     from: mark.from,
                     up_to: mark.up_to,
                     error: failure,
@@ -209,7 +211,7 @@ async fn a_read_mark_follows_its_acknowledgement() {
 /// The client's cursor is of another incarnation, for example after a restore. The client continues at the server's
 /// cursor and reports an event.
 #[tokio::test]
-async fn a_refused_cursor_is_given_up() {
+async fn a_rejected_cursor_is_given_up() {
     let mut server = Server::start().await;
     let options = server.options().attach(AttachOptions {
         cursor: Some(cursor(70)),

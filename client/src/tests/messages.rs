@@ -1,4 +1,4 @@
-//! Sends: order, positions, refusals, windows.
+//! Sends: order, positions, rejections, windows.
 
 use std::time::Duration;
 
@@ -35,10 +35,10 @@ async fn send_body(client: &Client, id: &str, body: &'static str) -> SendHandle 
 async fn answers(handles: Vec<SendHandle>) -> String {
     let mut words = Vec::new();
     for handle in handles {
-        let answer = soon(handle).await.expect("an answer");
-        words.push(match (answer.place, answer.error) {
-            (Some(place), None) => format!("{}:{}", answer.id, place.seq),
-            (_, Some(refusal)) => format!("{}:{}", answer.id, refusal.code.as_str_name()),
+        let response = soon(handle).await.expect("an answer");
+        words.push(match (response.place, response.error) {
+            (Some(place), None) => format!("{}:{}", response.id, place.seq),
+            (_, Some(rejection)) => format!("{}:{}", response.id, rejection.code.as_str_name()),
             (None, None) => panic!("neither place nor error"),
         });
     }
@@ -74,8 +74,8 @@ async fn a_new_session_gets_what_is_unanswered() {
     assert_eq!(answers(rest).await, "b:2 d:4");
 }
 
-/// One message in the middle is refused as overloaded, and those behind it get position gaps. When all are answered,
-/// the client sends them again once, from the refused message on.
+/// One message in the middle is rejected as overloaded, and those behind it get position gaps. When all are answered,
+/// the client sends them again once, from the rejected message on.
 #[tokio::test]
 async fn a_gap_is_filled_from_the_expected_position() {
     let mut server = Server::start().await;
@@ -84,12 +84,12 @@ async fn a_gap_is_filled_from_the_expected_position() {
     let mut session = server.welcome().await;
     let (_, sends) = session.hear_sends(3).await;
     session.accept(&sends[0], 1).await;
-    session.refuse(&sends[1], error(Code::Overloaded)).await;
+    session.reject(&sends[1], error(Code::Overloaded)).await;
     session.hear_nothing_for(Duration::from_millis(60)).await;
-    session.refuse(&sends[2], gap(2)).await;
+    session.reject(&sends[2], gap(2)).await;
     let (words, again) = session.hear_sends(2).await;
     assert_eq!(words, "b2 c3");
-    assert_eq!(again[0].chain, sends[0].chain);
+    assert_eq!(again[0].producer_id, sends[0].producer_id);
     session.accept(&again[0], 2).await;
     session.accept(&again[1], 3).await;
     assert_eq!(answers(handles).await, "a:1 b:2 c:3");
@@ -105,7 +105,7 @@ async fn conversations_stand_still_alone() {
     let (_, sends) = session.hear_sends(1).await;
     let mut overloaded = error(Code::Overloaded);
     overloaded.retry_after_ms = 600_000;
-    session.refuse(&sends[0], overloaded).await;
+    session.reject(&sends[0], overloaded).await;
     let carol = send_to(&client, "carol", "x").await;
     let send = session.hear_send().await;
     assert_eq!((send.to.as_str(), send.position), ("carol", 1));
@@ -200,7 +200,7 @@ async fn a_conversation_without_answers_leaves_room_for_other_callers() {
 }
 
 /// Goal: a shard without a majority delays no caller that sends elsewhere, however many of its users get messages. Method: fill
-/// the pipeline to ten such users one after the other, refuse each message for now, and send a message to Carol in between.
+/// the pipeline to ten such users one after the other, reject each message for now, and send a message to Carol in between.
 #[tokio::test]
 async fn conversations_that_stand_still_leave_room_for_other_callers() {
     let mut server = Server::start().await;
@@ -221,7 +221,7 @@ async fn conversations_that_stand_still_leave_room_for_other_callers() {
         }
         let (_, sends) = session.hear_sends(2).await;
         for send in &sends {
-            session.refuse(send, unavailable.clone()).await;
+            session.reject(send, unavailable.clone()).await;
         }
         let carol = send_to(&client, "carol", "x").await;
         let send = session.hear_send().await;
@@ -258,7 +258,7 @@ async fn unanswered_messages_fail_with_the_reason_of_the_end() {
     for handle in handles {
         results.push(soon(handle).await);
     }
-    assert!(matches!(&results[0], Ok(answer) if answer.status == Status::Read));
+    assert!(matches!(&results[0], Ok(response) if response.status == Status::Read));
     assert!(matches!(&results[1], Err(Error::Unauthenticated(_))));
     let late = client.send("bob", "late", SendOptions::default()).await;
     match late {
@@ -267,10 +267,10 @@ async fn unanswered_messages_fail_with_the_reason_of_the_end() {
     }
 }
 
-/// A body larger than the server accepts is refused at once and never sent, both before the greeting and after it. The
+/// A body larger than the server accepts is rejected at once and never sent, both before the greeting and after it. The
 /// messages behind it continue on the same session.
 #[tokio::test]
-async fn a_body_that_is_too_large_is_refused_here() {
+async fn a_body_that_is_too_large_is_rejected_here() {
     let mut server = Server::start().await;
     let client = server.client();
     let early = vec![

@@ -63,8 +63,8 @@ async fn each_watch_asks_about_what_is_open() {
     let (mut server, client, mut session) = watching().await;
     session.watching().await;
     sent(&client, &mut session, "a", 1).await;
-    let (send, answer) = sent(&client, &mut session, "b", 2).await;
-    let wait = soon(client.wait_status(&answer, Status::Delivered));
+    let (send, response) = sent(&client, &mut session, "b", 2).await;
+    let wait = soon(client.wait_status(&response, Status::Delivered));
     let serve = async {
         drop(session);
         let mut session = server.welcome().await;
@@ -85,7 +85,7 @@ async fn each_watch_asks_about_what_is_open() {
     assert_eq!(settled.expect("settled").status, Status::Delivered);
 }
 
-/// A conversation whose questions are refused or get no answer delays only its own questions.
+/// A conversation whose questions are rejected or get no answer delays only its own questions.
 #[tokio::test]
 async fn questions_wait_in_their_own_conversation() {
     let (mut server, client, mut session) = watching().await;
@@ -103,7 +103,7 @@ async fn questions_wait_in_their_own_conversation() {
     session.watching().await;
     let waits = open
         .iter()
-        .map(|answer| client.wait_status(answer, Status::Delivered));
+        .map(|response| client.wait_status(response, Status::Delivered));
     let mut waits: Vec<_> = waits.map(Box::pin).collect();
     let carols = waits.pop().expect("four waits");
     let bobs = futures::future::join_all(waits);
@@ -130,11 +130,11 @@ async fn questions_wait_in_their_own_conversation() {
     };
     assert_eq!(asked.len(), 2, "{asked:?}");
 
-    // The refused questions pause for long. The client still asks about open messages in another conversation.
+    // The rejected questions pause for long. The client still asks about open messages in another conversation.
     let mut overloaded = error(v1::Code::Overloaded);
     overloaded.retry_after_ms = 600_000;
     for question in &asked {
-        session.refuse(question, overloaded.clone()).await;
+        session.reject(question, overloaded.clone()).await;
     }
     session.watching().await;
     let again = open.last().expect("Carol's");
@@ -146,7 +146,7 @@ async fn questions_wait_in_their_own_conversation() {
                 session.answer(&question, Status::Delivered, 1).await;
                 return;
             }
-            session.refuse(&question, overloaded.clone()).await;
+            session.reject(&question, overloaded.clone()).await;
         }
     };
     let (settled, ()) = tokio::join!(wait, soon(serve));
@@ -160,9 +160,9 @@ async fn a_mark_does_not_hide_an_expiry() {
     let (mut server, client, mut session) = watching().await;
     session.watching().await;
     sent(&client, &mut session, "a", 1).await;
-    let (_, answer) = sent(&client, &mut session, "b", 2).await;
+    let (_, response) = sent(&client, &mut session, "b", 2).await;
     drop(session);
-    let wait = soon(client.wait_status(&answer, Status::Delivered));
+    let wait = soon(client.wait_status(&response, Status::Delivered));
     let serve = async {
         let mut session = server.welcome().await;
         session.watching().await;
@@ -195,11 +195,11 @@ async fn a_message_delivered_ahead_of_others_is_told() {
         }]
     };
     let delivered = v1::Receipt {
-        exactly: seq(2),
+        ranges: seq(2),
         ..receipt(Status::Delivered)
     };
     let expired = v1::Receipt {
-        exactly: seq(1),
+        ranges: seq(1),
         ..receipt(Status::Expired)
     };
     let serve = session.say(server_frame::Frame::Receipts(v1::Receipts {
@@ -217,18 +217,20 @@ async fn a_message_delivered_ahead_of_others_is_told() {
 #[tokio::test]
 async fn a_forgotten_message_ends_the_wait() {
     let (mut server, client, mut session) = watching().await;
-    let (_, answer) = sent(&client, &mut session, "a", 1).await;
-    let wait = soon(client.wait_status(&answer, Status::Delivered));
+    let (_, response) = sent(&client, &mut session, "a", 1).await;
+    let wait = soon(client.wait_status(&response, Status::Delivered));
     let serve = async {
         drop(session);
         let mut session = server.welcome().await;
         session.watching().await;
         let question = session.hear_send().await;
-        session.refuse(&question, error(v1::Code::Overloaded)).await;
+        session.reject(&question, error(v1::Code::Overloaded)).await;
         let question = session.hear_send().await;
-        session.refuse(&question, error(v1::Code::IdTooOld)).await;
+        session.reject(&question, error(v1::Code::IdTooOld)).await;
         session
     };
     let (settled, _session) = tokio::join!(wait, serve);
-    assert!(matches!(settled, Err(Error::Refused(refusal)) if refusal.code == v1::Code::IdTooOld));
+    assert!(
+        matches!(settled, Err(Error::Rejected(rejection)) if rejection.code == v1::Code::IdTooOld)
+    );
 }

@@ -254,23 +254,23 @@ impl Session {
     }
 
     pub(super) async fn answer(&self, send: &v1::Send, status: v1::Status, seq: u64) {
-        self.say(server_frame::Frame::Answer(v1::SendAnswer {
+        self.say(server_frame::Frame::Send(v1::SendResponse {
             id: send.id.clone(),
             to: send.to.clone(),
             status: status as i32,
-            place: Some(place(seq)),
-            ..v1::SendAnswer::default()
+            message_ref: Some(place(seq)),
+            ..v1::SendResponse::default()
         }))
         .await;
     }
 
-    pub(super) async fn refuse(&self, send: &v1::Send, error: v1::Error) {
-        self.say(server_frame::Frame::Answer(v1::SendAnswer {
+    pub(super) async fn reject(&self, send: &v1::Send, error: v1::Error) {
+        self.say(server_frame::Frame::Send(v1::SendResponse {
             id: send.id.clone(),
             to: send.to.clone(),
-            status: v1::Status::Refused as i32,
+            status: v1::Status::Rejected as i32,
             error: Some(error),
-            ..v1::SendAnswer::default()
+            ..v1::SendResponse::default()
         }))
         .await;
     }

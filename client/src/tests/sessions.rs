@@ -8,7 +8,7 @@ use tokio::net::TcpListener;
 
 use super::server::{Server, options, soon};
 use crate::clock::tests::sleep;
-use crate::{AttachOptions, Client, Error, Incoming, Options, SendOptions, Trouble};
+use crate::{AttachOptions, Client, ConnectionState, Error, Incoming, Options, SendOptions};
 
 #[tokio::test]
 async fn the_end_for_good_has_a_reason() {
@@ -56,7 +56,7 @@ async fn a_goodbye_says_where_to_go() {
     let session = first.welcome().await;
     soon(client.ready()).await.expect("up");
     let elsewhere = [second.address.to_string()];
-    session.goodbye(Code::GoElsewhere, &elsewhere).await;
+    session.goodbye(Code::Redirect, &elsewhere).await;
     let _session = second.welcome().await;
 }
 
@@ -79,7 +79,7 @@ async fn silence_is_death() {
     drop(silent);
 }
 
-/// A frozen or disconnected host refuses nothing. The next server is asked long before the first attempt times out.
+/// A frozen or disconnected host rejects nothing. The next server is asked long before the first attempt times out.
 #[tokio::test]
 async fn a_silent_server_does_not_hold_up_the_next() {
     let silent = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
@@ -102,7 +102,7 @@ async fn a_silent_server_does_not_hold_up_the_next() {
 }
 
 /// Regression: after a sleep of the machine new messages were dated too early by the length of the sleep. They were
-/// refused permanently if the sleep was longer than the server remembers ids. A short sleep does not end the session.
+/// rejected permanently if the sleep was longer than the server remembers ids. A short sleep does not end the session.
 #[tokio::test]
 async fn a_message_that_follows_a_sleep_has_its_own_time() {
     let mut server = Server::start().await;
@@ -129,8 +129,8 @@ async fn a_session_does_not_outlive_a_long_sleep() {
     let mut second = server.welcome().await;
     let send = second.hear_send().await;
     second.accept(&send, 1).await;
-    let answer = soon(handle.expect("taken")).await;
-    assert!(answer.expect("an answer").is_accepted());
+    let response = soon(handle.expect("taken")).await;
+    assert!(response.expect("an answer").is_accepted());
     // Held open until here, although the client has left this session.
     drop(first);
 }
@@ -172,7 +172,7 @@ async fn trouble_says_what_stands_in_the_way() {
     };
     let trouble = soon(trouble).await;
     assert!(
-        matches!(&trouble, Trouble::Disconnected(why) if why.contains("refused")),
+        matches!(&trouble, ConnectionState::Disconnected(why) if why.contains("rejected")),
         "{trouble}"
     );
 }
@@ -247,7 +247,7 @@ async fn unknown_frames_kinds_and_codes_do_not_end_a_session() {
         "{incoming:?}"
     );
 
-    let answer = soon(client.send("bob", "x", SendOptions::default())).await;
+    let response = soon(client.send("bob", "x", SendOptions::default())).await;
     for retryable in [true, false] {
         let send = session.hear_send().await;
         let error = v1::Error {
@@ -255,8 +255,8 @@ async fn unknown_frames_kinds_and_codes_do_not_end_a_session() {
             retryable,
             ..v1::Error::default()
         };
-        session.refuse(&send, error).await;
+        session.reject(&send, error).await;
     }
-    let answer = soon(answer.expect("a handle")).await.expect("an answer");
-    assert!(answer.error.is_some_and(|error| !error.retryable));
+    let response = soon(response.expect("a handle")).await.expect("an answer");
+    assert!(response.error.is_some_and(|error| !error.retryable));
 }

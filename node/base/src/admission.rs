@@ -182,7 +182,7 @@ pub fn frame(frame: &Frame) -> Option<MessageCost> {
             bytes: send.body.len(),
             fans_out: UserId::is_group(&send.to),
         }),
-        Frame::Read(_) | Frame::Signal(_) => Some(MessageCost::default()),
+        Frame::Read(_) | Frame::Ephemeral(_) => Some(MessageCost::default()),
         // They free resources, and a session merges them into one command at a time.
         Frame::Ack(_) | Frame::ReceiptAck(_) => None,
         // A wrong Hello costs `FailedLogins`, and a right one takes a session slot.
@@ -211,20 +211,20 @@ pub fn query<'a>(query: &'a Query) -> Cost<'a> {
         Query::ReadAccount(_)
         | Query::ReadGroup(_)
         | Query::ReadGroups(_)
-        | Query::ReadGroupTicks(_)
+        | Query::ReadGroupReceipts(_)
         | Query::ReadMedia(_) => Cost::of(Budget::Requests),
         // Paid by a frame, or by `FailedLogins` afterwards.
-        Query::Signal(_) | Query::Authenticate(_) => Cost::FREE,
+        Query::Ephemeral(_) | Query::Authenticate(_) => Cost::FREE,
         // Priced by its command.
         Query::Propose(_) => Cost::FREE,
-        Query::Spend(_)
+        Query::Charge(_)
         | Query::ReadLookups(_)
         | Query::ListUsers(_)
         | Query::ReadCluster(_)
         | Query::ExportUser(_)
         | Query::FindMedia(_)
         | Query::ReadMajority(_)
-        | Query::Cut(_)
+        | Query::PrepareBackup(_)
         | Query::ReadLogPosition(_) => Cost::FREE,
     }
 }
@@ -317,7 +317,7 @@ pub fn command(command: &Command) -> Policy<'_> {
         Command::Ack(ack) => Policy::own(&ack.user),
         Command::Read(read) => Policy::own(&read.user),
         Command::ReceiptAck(ack) => Policy::own(&ack.user),
-        Command::SeeDevice(see) => Policy::own(&see.user).timed(),
+        Command::TouchDevice(see) => Policy::own(&see.user).timed(),
         Command::LookUp(lookup) => Policy::own(&lookup.user).timed(),
 
         Command::RequestPin(request) => Policy::about(&request.user)
@@ -350,7 +350,7 @@ pub fn command(command: &Command) -> Policy<'_> {
         Command::ChangeMedia(change) => {
             let budget = match change.step {
                 Some(Step::Begin(_)) => Budget::Changes,
-                Some(Step::Whole(_) | Step::Forget(_) | Step::Share(_))
+                Some(Step::Complete(_) | Step::Delete(_) | Step::Share(_))
                 | Some(Step::Release(_) | Step::Move(_))
                 | None => Budget::Requests,
             };
@@ -374,7 +374,7 @@ pub fn command(command: &Command) -> Policy<'_> {
         Command::Trim(trim) => Policy::about(&trim.user),
         Command::Suspend(suspend) => Policy::about(&suspend.user),
         Command::ChangeService(change) => Policy::about(&change.user).timed(),
-        Command::TakeText(_)
+        Command::ReserveSms(_)
         | Command::RunJob(_)
         | Command::FinishJob(_)
         | Command::WakeDevices(_)
@@ -382,11 +382,11 @@ pub fn command(command: &Command) -> Policy<'_> {
         Command::Expire(_)
         | Command::OutboxTrim(_)
         | Command::SweepIds(_)
-        | Command::Compare(_)
-        | Command::Found(_)
+        | Command::CheckConsistency(_)
+        | Command::Bootstrap(_)
         | Command::UpdateNode(_)
         | Command::JoinNode(_)
-        | Command::SetStanding(_)
+        | Command::SetNodeState(_)
         | Command::RetireNode(_)
         | Command::StartMove(_)
         | Command::CancelMove(_)
@@ -394,8 +394,8 @@ pub fn command(command: &Command) -> Policy<'_> {
         | Command::PreferLeader(_)
         | Command::RecoverShard(_)
         | Command::PauseMoves(_)
-        | Command::NoteBackup(_)
-        | Command::ChangeAdminToken(_) => Policy::INTERNAL,
+        | Command::RecordBackup(_)
+        | Command::RotateAdminToken(_) => Policy::INTERNAL,
     }
 }
 
@@ -421,7 +421,7 @@ pub fn queues_of(item: &OutboxItem) -> usize {
             | Content::Copy(_)
             | Content::Subscription(_)
             | Content::GroupReceipt(_)
-            | Content::GroupAnswer(_)
+            | Content::GroupResponse(_)
             | Content::Undelivered(_)
             | Content::ContactCheck(_)
             | Content::Recovered(_),

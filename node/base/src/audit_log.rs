@@ -43,7 +43,7 @@ pub enum Action {
     ChangeAdminToken,
     Backup,
     /// Calls with a wrong admin token.
-    Refused,
+    Rejected,
 }
 
 /// A line of the log.
@@ -58,7 +58,7 @@ pub struct Line {
     /// See [`name_of`].
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub account: String,
-    /// The device, token, node or shard that the command is about; the blocked user; or the number of refused calls.
+    /// The device, token, node or shard that the command is about; the blocked user; or the number of rejected calls.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
     /// Absent in the line that precedes the command.

@@ -245,22 +245,22 @@ mod tests {
     #[test]
     fn a_shard_is_silent_a_second_after_its_last_answer() {
         let at = clock();
-        let mut answers = Answers::none(at(0));
-        assert!(!answers.is_silent(at(999)));
-        assert!(answers.is_silent(at(1_000)));
-        answers.note(node(1), at(1_500));
-        assert!(!answers.is_silent(at(2_499)));
+        let mut responses = Answers::none(at(0));
+        assert!(!responses.is_silent(at(999)));
+        assert!(responses.is_silent(at(1_000)));
+        responses.note(node(1), at(1_500));
+        assert!(!responses.is_silent(at(2_499)));
     }
 
     #[test]
     fn a_node_that_answers_other_requests_is_only_busy() {
         let at = clock();
-        let mut answers = Answers::none(at(0));
-        assert_eq!(answers.silent_at(node(1), at(10)), at(3_010));
-        answers.note(node(1), at(2_000));
-        assert_eq!(answers.silent_at(node(1), at(10)), at(5_000));
-        assert_eq!(answers.silent_at(node(1), at(4_000)), at(7_000));
-        assert_eq!(answers.silent_at(node(2), at(10)), at(3_010));
+        let mut responses = Answers::none(at(0));
+        assert_eq!(responses.silent_at(node(1), at(10)), at(3_010));
+        responses.note(node(1), at(2_000));
+        assert_eq!(responses.silent_at(node(1), at(10)), at(5_000));
+        assert_eq!(responses.silent_at(node(1), at(4_000)), at(7_000));
+        assert_eq!(responses.silent_at(node(2), at(10)), at(3_010));
     }
 
     #[test]

@@ -8,8 +8,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use roost_proto::peer::spend::Mode;
-use roost_proto::peer::{Spend, Spent};
+use roost_proto::peer::charge::Mode;
+use roost_proto::peer::{Charge, ChargeResponse};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
 
@@ -160,20 +160,22 @@ impl<K: Eq + Hash> KeyedRateLimiter<K> {
 
 impl KeyedRateLimiter<(u64, u32)> {
     /// Applies a request to the budget that it names.
-    pub fn spend(&self, spend: &Spend) -> Spent {
+    pub fn spend(&self, spend: &Charge) -> ChargeResponse {
         let [cost, burst] = [spend.cost_us, spend.burst_us].map(Duration::from_micros);
-        let wait = self.with((spend.who, spend.budget), |gcra, now| match spend.mode() {
-            Mode::Try => gcra.try_charge(now, cost, burst).err().unwrap_or_default(),
-            Mode::Force => {
-                gcra.charge(now, cost);
-                gcra.wait(now, Duration::ZERO, burst)
-            }
-            Mode::Refund => {
-                gcra.refund(now, cost);
-                Duration::ZERO
+        let wait = self.with((spend.payer, spend.budget), |gcra, now| {
+            match spend.mode() {
+                Mode::Try => gcra.try_charge(now, cost, burst).err().unwrap_or_default(),
+                Mode::Force => {
+                    gcra.charge(now, cost);
+                    gcra.wait(now, Duration::ZERO, burst)
+                }
+                Mode::Refund => {
+                    gcra.refund(now, cost);
+                    Duration::ZERO
+                }
             }
         });
-        Spent {
+        ChargeResponse {
             wait_us: wait.as_micros() as u64,
         }
     }
@@ -252,7 +254,7 @@ impl Pace {
 mod tests {
     use super::*;
 
-    /// Takes one unit after the other until one is refused. Returns their number.
+    /// Takes one unit after the other until one is rejected. Returns their number.
     fn fill(bound: &mut Bound) -> u64 {
         let mut held = 0;
         while bound.has_room(1) && bound.allows(held, 1) {

@@ -86,12 +86,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_that_do_not_meet_are_refused() {
+    fn ranges_that_do_not_meet_are_rejected() {
         assert_eq!(check_levels(FEATURE_LEVEL, FEATURE_LEVEL + 1), Ok(()));
         assert_eq!(check_levels(0, FEATURE_LEVEL_MIN), Ok(()));
         for (min, max) in [(FEATURE_LEVEL + 1, FEATURE_LEVEL + 2), (0, 0)] {
-            let refused = check_levels(min, max).expect_err("nothing in common");
-            assert!(refused.contains(&format!("{min} to {max}")), "{refused}");
+            let rejected = check_levels(min, max).expect_err("nothing in common");
+            assert!(rejected.contains(&format!("{min} to {max}")), "{rejected}");
         }
     }
 

@@ -55,7 +55,7 @@ enum Action {
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// End an account's sessions and refuse new ones. Its messages are kept.
+    /// End an account's sessions and reject new ones. Its messages are kept.
     Suspend(AccountArgs),
     /// Allow a suspended account to log in again.
     Resume(AccountArgs),
@@ -142,7 +142,7 @@ async fn list(log_names: bool, admin: &AdminArgs, server: &ServerArgs) -> Result
                 .map(|device| format!("{} ({})", printable(&device.name), device.device))
                 .collect();
             let log_name = if log_names {
-                format!(" {}", account.log_name)
+                format!(" {}", account.audit_id)
             } else {
                 String::new()
             };
@@ -179,15 +179,15 @@ async fn remove(
         None => admin.remove_account(user).await,
     };
     // The credentials may belong to another cluster and be the only key to a device there.
-    if let Err(AdminError::Refused(refusal)) = &removed
-        && refusal.code == Code::NotFound
+    if let Err(AdminError::Rejected(rejection)) = &removed
+        && rejection.code == Code::NotFound
         && !Credentials::devices(&dir, user)?.is_empty()
     {
         let theirs = dir.join(user);
         return Err(Failure::new(
-            Exit::Refused,
+            Exit::Rejected,
             format!(
-                "{refusal}; the credentials in {} belong to another cluster: delete them if that cluster no longer exists",
+                "{rejection}; the credentials in {} belong to another cluster: delete them if that cluster no longer exists",
                 theirs.display()
             ),
         ));

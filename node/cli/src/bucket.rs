@@ -71,18 +71,18 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
         }
         return Ok(Exit::Done);
     };
-    let refuse = |why: &str| Failure::new(Exit::Refused, format!("nothing is deleted: {why}"));
+    let reject = |why: &str| Failure::new(Exit::Rejected, format!("nothing is deleted: {why}"));
     let usage = clusters.get(cluster);
-    let usage = usage.ok_or_else(|| refuse("no cluster of this id has files there"))?;
+    let usage = usage.ok_or_else(|| reject("no cluster of this id has files there"))?;
     if *cluster == own {
-        return Err(refuse("that is this cluster"));
+        return Err(reject("that is this cluster"));
     }
     if usage.may_be_running(system_wall_clock()()) {
         let why = format!(
             "that cluster was running at {}. Stop it for good, and try again in three hours",
             time(usage.heartbeat_ms)
         );
-        return Err(refuse(&why));
+        return Err(reject(&why));
     }
     if !dry_run {
         bucket

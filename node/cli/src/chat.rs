@@ -7,8 +7,8 @@ use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use roost_base::types::UserId;
 use roost_client::{
-    Answer, AttachOptions, Client, Error, Event, Incoming, Kind, Presence, SendHandle, SendOptions,
-    Signal, Source, Status, signal,
+    Answer, AttachOptions, Client, EphemeralEvent, Error, Event, Incoming, Kind, Presence,
+    SendHandle, SendOptions, Source, Status, ephemeral_event,
 };
 use tokio::time::timeout;
 
@@ -54,7 +54,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     };
     client.set_presence(online).await?;
     let mut lines = stdin::lines();
-    let (mut answers, mut ticks) = (FuturesUnordered::new(), FuturesUnordered::new());
+    let (mut responses, mut ticks) = (FuturesUnordered::new(), FuturesUnordered::new());
     let mut reads = FuturesUnordered::new();
     let (mut number, mut unsent) = (0, 0);
     show(&format!("Talking to {}. /quit leaves.", args.peer))?;
@@ -78,7 +78,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
                         }
                     };
                     show(&format!("  #{number}"))?;
-                    answers.push(answer(number, handle));
+                    responses.push(answer(number, handle));
                 }
                 Some(Ok(Line::TooLong)) => show("  this line is too long and was not sent")?,
                 Some(Err(error)) => return Err(Failure::internal(format!("cannot read standard input: {error}"))),
@@ -98,27 +98,27 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
                     show(line)?;
                 }
             }
-            Some(tick) = answers.next(), if !answers.is_empty() => {
-                if let Some((number, answer, status)) = show_tick(tick)?
+            Some(tick) = responses.next(), if !responses.is_empty() => {
+                if let Some((number, response, status)) = show_tick(tick)?
                     && ticks.len() < TICKING_MAX
                 {
-                    ticks.push(self::tick(&client, number, answer, status));
+                    ticks.push(self::tick(&client, number, response, status));
                 }
             }
             Some(tick) = ticks.next(), if !ticks.is_empty() => {
-                if let Some((number, answer, status)) = show_tick(tick)? {
-                    ticks.push(self::tick(&client, number, answer, status));
+                if let Some((number, response, status)) = show_tick(tick)? {
+                    ticks.push(self::tick(&client, number, response, status));
                 }
             }
-            // A refused read mark is ignored: only the other person's `read` tick is missing.
+            // A rejected read mark is ignored: only the other person's `read` tick is missing.
             Some(_) = reads.next(), if !reads.is_empty() => {}
             Some(Ok(event)) = events.next() => show_event(&event)?,
             error = client.ended() => return Err(error.into()),
         }
     }
     drop(ticks);
-    let flushed = timeout(FLUSH_TIMEOUT, flush(&client, &mut answers, &mut reads)).await;
-    let (unanswered, unread) = (answers.len() + unsent, reads.len());
+    let flushed = timeout(FLUSH_TIMEOUT, flush(&client, &mut responses, &mut reads)).await;
+    let (unanswered, unread) = (responses.len() + unsent, reads.len());
     let trouble = client.trouble();
     drop(reads);
     client.close().await;
@@ -142,14 +142,14 @@ fn show_event(event: &Event) -> std::io::Result<()> {
 /// Shows the first ticks that are still missing, and waits until all shown messages are marked as read.
 async fn flush(
     client: &Client,
-    answers: &mut FuturesUnordered<impl Future<Output = Tick>>,
+    responses: &mut FuturesUnordered<impl Future<Output = Tick>>,
     reads: &mut FuturesUnordered<impl Future>,
 ) -> Result<(), Failure> {
-    while !(answers.is_empty() && reads.is_empty()) {
+    while !(responses.is_empty() && reads.is_empty()) {
         tokio::select! {
             biased;
             error = client.ended() => return Err(error.into()),
-            Some(tick) = answers.next(), if !answers.is_empty() => {
+            Some(tick) = responses.next(), if !responses.is_empty() => {
                 show_tick(tick)?;
             }
             Some(_) = reads.next(), if !reads.is_empty() => {}
@@ -162,31 +162,31 @@ async fn answer(number: usize, handle: SendHandle) -> Tick {
     (number, handle.await)
 }
 
-async fn tick(client: &Client, number: usize, answer: Answer, status: Status) -> Tick {
-    (number, client.wait_status(&answer, status).await)
+async fn tick(client: &Client, number: usize, response: Answer, status: Status) -> Tick {
+    (number, client.wait_status(&response, status).await)
 }
 
 /// Shows a tick, and returns the next status to wait for.
 fn show_tick((number, result): Tick) -> std::io::Result<Option<(usize, Answer, Status)>> {
-    let answer = match result {
-        Ok(answer) => answer,
+    let response = match result {
+        Ok(response) => response,
         Err(error) => {
             show(&format!("  #{number} ? {error}"))?;
             return Ok(None);
         }
     };
-    let (mark, next) = match answer.status {
+    let (mark, next) = match response.status {
         Status::Accepted => ("✓".to_owned(), Some(Status::Delivered)),
         Status::Delivered => ("✓✓".to_owned(), Some(Status::Read)),
         Status::Read => ("✓✓ read".to_owned(), None),
         Status::Expired => ("expired".to_owned(), None),
-        Status::Refused | Status::Unspecified => {
-            let why = answer.error.as_ref().map(ToString::to_string);
-            (format!("refused: {}", why.unwrap_or_default()), None)
+        Status::Rejected | Status::Unspecified => {
+            let why = response.error.as_ref().map(ToString::to_string);
+            (format!("rejected: {}", why.unwrap_or_default()), None)
         }
     };
     show(&format!("  #{number} {mark}"))?;
-    Ok(next.map(|status| (number, answer, status)))
+    Ok(next.map(|status| (number, response, status)))
 }
 
 /// Returns `None` for own messages that are shown already, or that belong to another conversation.
@@ -218,17 +218,19 @@ fn incoming_line(incoming: &Incoming, peer: &UserId) -> Option<String> {
 }
 
 /// What the other person does at the moment.
-fn signal_line(signal: &Signal, peer: &UserId) -> Option<&'static str> {
+fn signal_line(signal: &EphemeralEvent, peer: &UserId) -> Option<&'static str> {
     if signal.from != peer.as_str() {
         return None;
     }
-    Some(match signal.signal.as_ref()? {
-        signal::Signal::Typing(true) => "  (is writing)",
-        signal::Signal::Typing(false) | signal::Signal::News(_) | signal::Signal::Query(_) => {
+    Some(match signal.event.as_ref()? {
+        ephemeral_event::Event::Typing(true) => "  (is writing)",
+        ephemeral_event::Event::Typing(false)
+        | ephemeral_event::Event::Pubsub(_)
+        | ephemeral_event::Event::Iq(_) => {
             return None;
         }
-        signal::Signal::Presence(Presence { online: true, .. }) => "  (is online)",
-        signal::Signal::Presence(_) => "  (is offline)",
+        ephemeral_event::Event::Presence(Presence { online: true, .. }) => "  (is online)",
+        ephemeral_event::Event::Presence(_) => "  (is offline)",
     })
 }
 

@@ -8,7 +8,7 @@ use phonenumber::Mode;
 use roost_admin_client::Admin;
 use roost_base::app_ids;
 use roost_base::types::{UserId, check_device_name};
-use roost_client::{Accounts, Credentials, Options, OwnAccount, Trust};
+use roost_client::{AccountClient, Accounts, Credentials, Options, Trust};
 use roost_server::node::{ADMIN_SERVERS_FILE, SECRET_FILE};
 
 use crate::exit_code::{Exit, Failure};
@@ -101,7 +101,7 @@ impl ServerArgs {
     }
 
     /// The client for an account's own settings, with the credentials of this device.
-    pub(crate) fn own_account(&self, who: &Who) -> Result<OwnAccount, Failure> {
+    pub(crate) fn own_account(&self, who: &Who) -> Result<AccountClient, Failure> {
         Ok(self.accounts()?.login(&self.load(who)?)?)
     }
 

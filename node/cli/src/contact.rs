@@ -81,14 +81,14 @@ pub(crate) struct ProfileArgs {
     #[command(flatten)]
     by: By,
     /// Another person.
-    #[arg(value_name = "PHONE", value_parser = parse_user, conflicts_with_all = ["name", "picture", "contacts_only", "unlisted"])]
+    #[arg(value_name = "PHONE", value_parser = parse_user, conflicts_with_all = ["name", "avatar", "contacts_only", "unlisted"])]
     user: Option<UserId>,
     /// Show this name to other people.
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
     /// Show this picture to other people: a PNG or JPEG file of at most 64 KiB.
     #[arg(long, value_name = "FILE")]
-    picture: Option<PathBuf>,
+    avatar: Option<PathBuf>,
     /// Show name and picture only to your contacts: true or false.
     #[arg(long, value_name = "BOOL")]
     contacts_only: Option<bool>,
@@ -158,12 +158,12 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
 
 /// A contact as a line: user id, name, and who sees whom.
 fn line(contact: &Contact) -> String {
-    let sees = match (contact.sees, contact.asks) {
+    let sees = match (contact.is_subscribed, contact.is_pending_out) {
         (true, _) => "you see when online",
         (false, true) => "you have asked",
         (false, false) => "-",
     };
-    let is_seen = match (contact.is_seen, contact.is_asked) {
+    let is_seen = match (contact.is_subscriber, contact.is_pending_in) {
         (true, _) => "sees when you are online",
         (false, true) => "asks to see when you are online",
         (false, false) => "-",
@@ -174,12 +174,12 @@ fn line(contact: &Contact) -> String {
 
 /// A profile as a line: name, size of the picture, and when the person was last online, if that may be seen.
 fn profile_line(profile: &Profile) -> String {
-    let (name, bytes) = (printable(&profile.name), profile.picture.len());
+    let (name, bytes) = (printable(&profile.name), profile.avatar.len());
     let line = format!("{name}\t{bytes} bytes of picture");
-    if profile.seen_ms == 0 {
+    if profile.last_seen_ms == 0 {
         return line;
     }
-    let seen = UNIX_EPOCH.checked_add(Duration::from_millis(profile.seen_ms));
+    let seen = UNIX_EPOCH.checked_add(Duration::from_millis(profile.last_seen_ms));
     let seen = humantime::format_rfc3339_seconds(seen.unwrap_or(UNIX_EPOCH));
     format!("{line}\tlast seen {seen}")
 }
@@ -200,7 +200,7 @@ pub(crate) async fn profile(args: ProfileArgs, server: &ServerArgs) -> Result<Ex
     let account = server.own_account(&args.by.who)?;
     let shown = args.user.as_ref().unwrap_or(&args.by.who.user);
     let mut profile = account.profile(shown.as_str()).await?;
-    let shows = args.name.is_none() && args.picture.is_none();
+    let shows = args.name.is_none() && args.avatar.is_none();
     if shows && args.contacts_only.is_none() && args.unlisted.is_none() {
         writeln!(std::io::stdout(), "{}", profile_line(&profile))?;
         return Ok(Exit::Done);
@@ -208,10 +208,10 @@ pub(crate) async fn profile(args: ProfileArgs, server: &ServerArgs) -> Result<Ex
     if let Some(name) = args.name {
         profile.name = name;
     }
-    if let Some(file) = args.picture {
-        (profile.picture, profile.picture_type) = picture(&file)?;
+    if let Some(file) = args.avatar {
+        (profile.avatar, profile.avatar_type) = picture(&file)?;
     }
-    profile.for_contacts = args.contacts_only.unwrap_or(profile.for_contacts);
+    profile.contacts_only = args.contacts_only.unwrap_or(profile.contacts_only);
     profile.is_unlisted = args.unlisted.unwrap_or(profile.is_unlisted);
     account.set_profile(profile).await?;
     Ok(Exit::Done)

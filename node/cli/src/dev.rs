@@ -64,7 +64,7 @@ pub(crate) struct Args {
     web: Option<PathBuf>,
     /// Let the users of your app log in with tokens: the URL or the path of its JSON Web Key Set.
     #[arg(long, value_name = "URL_OR_FILE")]
-    app_keys: Option<String>,
+    app_jwks: Option<String>,
     /// Let pages of this site use the nodes, such as http://127.0.0.1:8080. May be repeated.
     #[arg(long = "origin", value_name = "URL")]
     origins: Vec<String>,
@@ -155,18 +155,18 @@ fn settings(args: &Args) -> Result<toml::Table, Failure> {
         Ok(path.to_string_lossy().into_owned())
     };
     let files = args.web.as_deref().map(absolute).transpose()?;
-    let keys = match &args.app_keys {
+    let keys = match &args.app_jwks {
         Some(file) if !file.contains("://") => absolute(Path::new(file))?,
         url => url.clone().unwrap_or_default(),
     };
     let (files, origins) = (files.unwrap_or_default(), args.origins.clone());
     Ok(toml::toml! {
         [web]
-        files = files
+        static_dir = files
         origins = origins
 
         [app]
-        keys = keys
+        jwks = keys
         private_hosts = ["127.0.0.1", "::1", "localhost"]
     })
 }
@@ -350,7 +350,7 @@ fn clear(dir: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Reads how the cluster was created, and refuses what cannot change. A cluster may get more nodes. In an empty directory,
+/// Reads how the cluster was created, and rejects what cannot change. A cluster may get more nodes. In an empty directory,
 /// writes the record.
 fn settle(dir: &Path, nodes: Option<u16>, shards: Option<u32>) -> Result<Record, Failure> {
     let path = dir.join(RECORD);
@@ -370,7 +370,7 @@ fn settle(dir: &Path, nodes: Option<u16>, shards: Option<u32>) -> Result<Record,
         };
         return write_record(&path, record);
     };
-    let refuse = |what: &str, has: u32, wanted: u32| {
+    let reject = |what: &str, has: u32, wanted: u32| {
         Err(Failure::usage(format!(
             "{} was created with {has} {what}, not {wanted}: leave out --{what}, or delete the data with --fresh",
             dir.display()
@@ -378,9 +378,9 @@ fn settle(dir: &Path, nodes: Option<u16>, shards: Option<u32>) -> Result<Record,
     };
     match (nodes, shards) {
         (Some(nodes), _) if nodes < known.nodes => {
-            refuse("nodes", known.nodes.into(), nodes.into())
+            reject("nodes", known.nodes.into(), nodes.into())
         }
-        (_, Some(shards)) if shards != known.shards => refuse("shards", known.shards, shards),
+        (_, Some(shards)) if shards != known.shards => reject("shards", known.shards, shards),
         (Some(nodes), _) if nodes > known.nodes => write_record(&path, Record { nodes, ..known }),
         _ => Ok(known),
     }
@@ -487,9 +487,9 @@ mod tests {
         let more = settle(dir.path(), Some(3), None).unwrap();
         assert_eq!(more.nodes, 3);
         for (nodes, shards) in [(Some(1), None), (None, Some(64))] {
-            let refused = settle(dir.path(), nodes, shards).unwrap_err();
-            assert_eq!(refused.exit(), Exit::Usage);
-            assert!(refused.to_string().contains("--fresh"), "{refused}");
+            let rejected = settle(dir.path(), nodes, shards).unwrap_err();
+            assert_eq!(rejected.exit(), Exit::Usage);
+            assert!(rejected.to_string().contains("--fresh"), "{rejected}");
         }
     }
 

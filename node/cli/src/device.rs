@@ -187,7 +187,7 @@ async fn list(who: &Who, server: &ServerArgs) -> Result<(), Failure> {
 }
 
 pub(crate) fn line(device: &AccountDevice) -> String {
-    let seen = UNIX_EPOCH + DAY * device.seen_day;
+    let seen = UNIX_EPOCH + DAY * device.last_seen_day;
     let seen = humantime::format_rfc3339_seconds(seen).to_string();
     let date = seen.split('T').next().unwrap_or_default();
     let mut line = format!("{}  last connected {date}", printable(&device.name));

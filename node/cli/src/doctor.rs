@@ -94,7 +94,7 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
         writeln!(out, "{verdict}  {subject}: {text}")?;
     }
     let faults = findings.iter().any(|found| found.verdict == Verdict::Fault);
-    Ok(if faults { Exit::Refused } else { Exit::Done })
+    Ok(if faults { Exit::Rejected } else { Exit::Done })
 }
 
 async fn node_runs(config: &Config) -> bool {
@@ -152,7 +152,7 @@ fn disk_room(config: &Config) -> Finding {
                 free if free < reserve => finding(
                     Verdict::Fault,
                     "disk space",
-                    format!("{text}; below {reserve}% the node refuses messages: free some space"),
+                    format!("{text}; below {reserve}% the node rejects messages: free some space"),
                 ),
                 free if free < 2 * reserve => finding(Verdict::Warning, "disk space", text),
                 _ => finding(Verdict::Good, "disk space", text),

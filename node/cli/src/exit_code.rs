@@ -4,12 +4,12 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use roost_admin_client::AdminError;
-use roost_client::{Code, CredentialsError, Error, Refusal, Trouble};
+use roost_client::{Code, ConnectionState, CredentialsError, Error, ServerError};
 
 pub(crate) const HELP: &str = "\
 Exit codes:
   0   done
-  1   refused permanently (the message says why)
+  1   rejected permanently (the message says why)
   2   internal error
   4   time-out, or too many requests: try again later. Unanswered messages may have been accepted: use the same id
   64  wrong usage or configuration
@@ -19,7 +19,7 @@ Exit codes:
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exit {
     Done,
-    Refused,
+    Rejected,
     Internal,
     TimedOut,
     Usage,
@@ -31,7 +31,7 @@ impl Exit {
     pub(crate) fn code(self) -> u8 {
         match self {
             Self::Done => 0,
-            Self::Refused => 1,
+            Self::Rejected => 1,
             Self::Internal => 2,
             Self::TimedOut => 4,
             Self::Usage => 64,
@@ -40,8 +40,8 @@ impl Exit {
         }
     }
 
-    fn of(refusal: &Refusal) -> Self {
-        match refusal.code {
+    fn of(rejection: &ServerError) -> Self {
+        match rejection.code {
             Code::Unauthenticated
             | Code::RegisteredElsewhere
             | Code::Forbidden
@@ -50,8 +50,8 @@ impl Exit {
             | Code::Locked => Self::Credentials,
             Code::Unavailable => Self::Unavailable,
             Code::Internal => Self::Internal,
-            _ if refusal.retryable => Self::TimedOut,
-            _ => Self::Refused,
+            _ if rejection.retryable => Self::TimedOut,
+            _ => Self::Rejected,
         }
     }
 }
@@ -80,18 +80,18 @@ impl Failure {
     }
 
     /// A time-out. `trouble` is what the client has last heard: it decides whether the servers are to blame.
-    pub(crate) fn timed_out(what: &str, trouble: Option<&Trouble>) -> Self {
-        let no_majority = |refusal: &Refusal| refusal.code == Code::Unavailable;
+    pub(crate) fn timed_out(what: &str, trouble: Option<&ConnectionState>) -> Self {
+        let no_majority = |rejection: &ServerError| rejection.code == Code::Unavailable;
         match trouble {
             None => Self::new(Exit::TimedOut, what),
-            Some(Trouble::Refused(refusal)) if !no_majority(refusal) => {
-                Self::new(Exit::TimedOut, format!("{what} ({refusal})"))
+            Some(ConnectionState::Rejected(rejection)) if !no_majority(rejection) => {
+                Self::new(Exit::TimedOut, format!("{what} ({rejection})"))
             }
-            Some(Trouble::Refused(refusal)) => Self::new(
+            Some(ConnectionState::Rejected(rejection)) => Self::new(
                 Exit::Unavailable,
-                format!("{what}: the shard has no majority ({refusal}); see `roost status`"),
+                format!("{what}: the shard has no majority ({rejection}); see `roost status`"),
             ),
-            Some(Trouble::Disconnected(why)) => Self::new(
+            Some(ConnectionState::Disconnected(why)) => Self::new(
                 Exit::Unavailable,
                 format!("{what}: no server answers ({why}); check --server, or start `roost dev`"),
             ),
@@ -120,9 +120,9 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         let exit = match &error {
             Error::Unauthenticated(_) => Exit::Credentials,
-            Error::Refused(refusal) => return refusal.clone().into(),
-            Error::Displaced => Exit::Refused,
-            Error::Ended(refusal) => Exit::of(refusal),
+            Error::Rejected(rejection) => return rejection.clone().into(),
+            Error::Displaced => Exit::Rejected,
+            Error::Ended(rejection) => Exit::of(rejection),
             Error::Unreachable(_) => Exit::Unavailable,
             Error::Invalid(_) => Exit::Usage,
             _ => Exit::Internal,
@@ -131,19 +131,19 @@ impl From<Error> for Failure {
     }
 }
 
-impl From<Refusal> for Failure {
-    fn from(refusal: Refusal) -> Self {
-        let mut message = refusal.to_string();
-        if refusal.code == Code::Unavailable {
+impl From<ServerError> for Failure {
+    fn from(rejection: ServerError) -> Self {
+        let mut message = rejection.to_string();
+        if rejection.code == Code::Unavailable {
             message += "; check --server, or start `roost dev`";
         }
         // Shorter pauses are for programs.
-        let pause = refusal.retry_after.map_or(0, |pause| pause.as_secs());
+        let pause = rejection.retry_after.map_or(0, |pause| pause.as_secs());
         if pause > 0 {
             let pause = humantime::format_duration(Duration::from_secs(pause));
             message += &format!("; try again in {pause}");
         }
-        Self::new(Exit::of(&refusal), message)
+        Self::new(Exit::of(&rejection), message)
     }
 }
 
@@ -151,8 +151,8 @@ impl From<AdminError> for Failure {
     fn from(error: AdminError) -> Self {
         let exit = match &error {
             AdminError::Unauthenticated(_) => Exit::Credentials,
-            AdminError::Refused(_) => Exit::Refused,
-            AdminError::Unavailable(refusal) if refusal.code == Code::Unavailable => {
+            AdminError::Rejected(_) => Exit::Rejected,
+            AdminError::Unavailable(rejection) if rejection.code == Code::Unavailable => {
                 Exit::Unavailable
             }
             // The server is overloaded. The client has tried again until its time-out.

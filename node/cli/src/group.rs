@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::{Subcommand, ValueEnum};
 use roost_base::types::UserId;
 use roost_client::role_text;
-use roost_client::wire::accounts::{ChangeGroupRequest, Group, GroupPicture};
+use roost_client::wire::accounts::{ChangeGroupRequest, Group, GroupAvatar};
 use roost_client::wire::v1::{GroupMember, GroupRole};
 
 use crate::connection_args::{By, ServerArgs, parse_user};
@@ -77,7 +77,7 @@ enum Action {
         name: String,
     },
     /// Give a group a picture.
-    Picture {
+    Avatar {
         #[command(flatten)]
         of: Of,
         /// A PNG or JPEG file of at most 64 KiB.
@@ -100,7 +100,7 @@ enum Action {
         writers: Writers,
     },
     /// Show which members have received a message that you sent, and which have read it.
-    Ticks {
+    Receipts {
         #[command(flatten)]
         of: Of,
         /// The number that `roost send` has printed for the message.
@@ -176,7 +176,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
             writeln!(out, "you have joined {}", printable(&group.name))?;
             return Ok(Exit::Done);
         }
-        Action::Ticks { of, seq } => {
+        Action::Receipts { of, seq } => {
             let account = server.own_account(&of.by.who)?;
             let ticks = account.group_ticks(of.group.as_str(), seq).await?;
             for (what, count, users) in [
@@ -203,16 +203,16 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
             )
         }
         Action::Rename { of, name } => (of, ChangeGroupRequest { name, ..nothing() }),
-        Action::Picture { of, file } => {
+        Action::Avatar { of, file } => {
             let (picture, picture_type) = picture(&file)?;
-            let picture = Some(GroupPicture {
-                picture,
-                picture_type,
+            let picture = Some(GroupAvatar {
+                avatar: picture,
+                avatar_type: picture_type,
             });
             (
                 of,
                 ChangeGroupRequest {
-                    picture,
+                    avatar: picture,
                     ..nothing()
                 },
             )

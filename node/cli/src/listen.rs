@@ -8,8 +8,8 @@ use futures::future::FutureExt as _;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use roost_client::wire::v1::Envelope;
 use roost_client::{
-    AttachOptions, Client, Cursor, Entries, Error, File, Incoming, Lagged, Receipt, Source,
-    Trouble, file_of,
+    AttachOptions, Client, ConnectionState, Cursor, Entries, Error, File, Incoming, Lagged,
+    Receipt, Source, file_of,
 };
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -152,9 +152,9 @@ async fn save(
         match saving.await {
             Ok(path) => eprintln!("saved {}", output::printable(&path.to_string_lossy())),
             // The next attempt would get the same answer.
-            Err(Error::Refused(refusal)) if !refusal.retryable => {
+            Err(Error::Rejected(rejection)) if !rejection.retryable => {
                 let name = output::printable(&file.name);
-                eprintln!("{name} is not saved: {refusal}");
+                eprintln!("{name} is not saved: {rejection}");
             }
             Err(error) => return Err(error.into()),
         }
@@ -166,9 +166,9 @@ fn finish(
     args: &Args,
     late: bool,
     messages: u64,
-    trouble: Option<Trouble>,
+    trouble: Option<ConnectionState>,
 ) -> Result<Exit, Failure> {
-    let disconnected = matches!(trouble, Some(Trouble::Disconnected(_)));
+    let disconnected = matches!(trouble, Some(ConnectionState::Disconnected(_)));
     match args.count {
         Some(count) if late => {
             let what = format!("only {messages} of {count} messages arrived in time");

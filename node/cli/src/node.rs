@@ -36,7 +36,7 @@ pub(crate) struct Settings {
     /// The node's settings, as TOML.
     #[arg(long, value_name = "FILE", env = "ROOST_CONFIG")]
     config: Option<PathBuf>,
-    /// One setting, for example raft.election_ms=500. It overrides the file and the environment. May be repeated.
+    /// One setting, for example raft.election_timeout_ms=500. It overrides the file and the environment. May be repeated.
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
 }
@@ -52,7 +52,7 @@ impl Settings {
 }
 
 fn environment() -> impl Iterator<Item = (String, String)> {
-    // Invalid UTF-8 in a variable is replaced, not skipped, so that the config check finds and refuses it.
+    // Invalid UTF-8 in a variable is replaced, not skipped, so that the config check finds and rejects it.
     env::vars_os().map(|(name, value)| {
         let text = |os: std::ffi::OsString| os.to_string_lossy().into_owned();
         (text(name), text(value))
@@ -77,11 +77,11 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
 
 /// An address on which the node cannot listen is an error of the config, and so are settings that its cluster does not have.
 fn exit(error: &anyhow::Error) -> Exit {
-    let refused = [ErrorKind::AddrInUse, ErrorKind::AddrNotAvailable];
+    let rejected = [ErrorKind::AddrInUse, ErrorKind::AddrNotAvailable];
     let kinds = error.chain().filter_map(|cause| cause.downcast_ref());
     if kinds
         .map(io::Error::kind)
-        .any(|kind| refused.contains(&kind))
+        .any(|kind| rejected.contains(&kind))
         || error.is::<config::Error>()
     {
         Exit::Usage

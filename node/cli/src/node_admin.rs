@@ -7,7 +7,7 @@ use clap::Subcommand;
 use roost_admin_client::{Admin, AdminError};
 use roost_base::types::ShardId;
 use roost_proto::admin::{Node, ShardLoss, StatusResponse};
-use roost_proto::storage::Standing;
+use roost_proto::storage::NodeState;
 use serde_json::json;
 
 use crate::connection_args::{AdminArgs, ServerArgs};
@@ -35,7 +35,7 @@ pub(crate) enum Action {
     Remove {
         #[command(flatten)]
         node: NodeArgs,
-        /// The node's disk will never return. Its replicas are created again from the others, and the disk is refused for ever.
+        /// The node's disk will never return. Its replicas are created again from the others, and the disk is rejected for ever.
         #[arg(long)]
         lost: bool,
         /// Change nothing, and show what each shard would lose with the disk.
@@ -56,8 +56,8 @@ pub(crate) struct NodeArgs {
 pub(crate) async fn run(action: Action, server: &ServerArgs) -> Result<Exit, Failure> {
     match action {
         Action::List { json, admin } => list(json, &admin.admin(server)?).await,
-        Action::Drain(node) => set(&node, Standing::Drained, "is drained", server).await,
-        Action::Resume(node) => set(&node, Standing::Serving, "serves again", server).await,
+        Action::Drain(node) => set(&node, NodeState::Drained, "is drained", server).await,
+        Action::Resume(node) => set(&node, NodeState::Serving, "serves again", server).await,
         Action::Remove {
             node,
             dry_run: true,
@@ -68,24 +68,24 @@ pub(crate) async fn run(action: Action, server: &ServerArgs) -> Result<Exit, Fai
             Ok(Exit::Done)
         }
         Action::Remove { node, lost, .. } => {
-            let standing = if lost {
-                Standing::Lost
+            let state = if lost {
+                NodeState::Lost
             } else {
-                Standing::Leaving
+                NodeState::Leaving
             };
-            remove(&node.name, standing, &node.admin.admin(server)?).await
+            remove(&node.name, state, &node.admin.admin(server)?).await
         }
     }
 }
 
 async fn set(
     node: &NodeArgs,
-    standing: Standing,
+    state: NodeState,
     done: &str,
     server: &ServerArgs,
 ) -> Result<Exit, Failure> {
     let admin = node.admin.admin(server)?;
-    admin.set_standing(&node.name, standing).await?;
+    admin.set_node_state(&node.name, state).await?;
     writeln!(std::io::stdout(), "{} {done}", node.name)?;
     Ok(Exit::Done)
 }
@@ -99,7 +99,7 @@ async fn list(as_json: bool, admin: &Admin) -> Result<Exit, Failure> {
             let line = json!({
                 "name": node.name, "id": node.id, "address": node.address, "zone": node.zone, "state": state(node),
                 "ready": node.ready, "replicas": held.replicas, "leaders": held.leaders, "arriving": held.arriving,
-                "obstacle": node.obstacle, "waits_for": node.waits_for,
+                "blocked_reason": node.blocked_reason, "waits_for": node.waits_for,
             });
             writeln!(out, "{line}")?;
         }
@@ -147,8 +147,12 @@ pub(crate) fn table(status: &StatusResponse) -> String {
         text += line.join("  ").trim_end();
         text.push('\n');
     }
-    for node in status.nodes.iter().filter(|node| !node.obstacle.is_empty()) {
-        text += &format!("{} cannot leave: {}\n", node.name, node.obstacle);
+    for node in status
+        .nodes
+        .iter()
+        .filter(|node| !node.blocked_reason.is_empty())
+    {
+        text += &format!("{} cannot leave: {}\n", node.name, node.blocked_reason);
     }
     for node in status
         .nodes
@@ -198,17 +202,17 @@ impl Held {
 }
 
 fn state(node: &Node) -> &'static str {
-    match node.standing() {
-        Standing::Drained => "drained",
-        Standing::Leaving => "leaving",
-        Standing::Lost => "lost",
-        Standing::Serving | Standing::Unspecified => "serving",
+    match node.state() {
+        NodeState::Drained => "drained",
+        NodeState::Leaving => "leaving",
+        NodeState::Lost => "lost",
+        NodeState::Serving | NodeState::Unspecified => "serving",
     }
 }
 
 /// Removes a node, and waits until the cluster no longer knows it.
-async fn remove(name: &str, standing: Standing, admin: &Admin) -> Result<Exit, Failure> {
-    let id = admin.set_standing(name, standing).await?;
+async fn remove(name: &str, state: NodeState, admin: &Admin) -> Result<Exit, Failure> {
+    let id = admin.set_node_state(name, state).await?;
     let mut told = String::new();
     loop {
         let status = match admin.status().await {
@@ -223,21 +227,21 @@ async fn remove(name: &str, standing: Standing, admin: &Admin) -> Result<Exit, F
         let Some(node) = status.nodes.iter().find(|node| node.id == id) else {
             break;
         };
-        if node.standing() != standing {
+        if node.state() != state {
             let why = format!("{name} no longer leaves: it was resumed");
-            return Err(Failure::new(Exit::Refused, why));
+            return Err(Failure::new(Exit::Rejected, why));
         }
-        if standing == Standing::Lost && !node.obstacle.is_empty() {
-            let obstacle = &node.obstacle;
+        if state == NodeState::Lost && !node.blocked_reason.is_empty() {
+            let obstacle = &node.blocked_reason;
             writeln!(
                 std::io::stdout(),
-                "{name} counts as lost, and its disk is refused from now on; {obstacle}"
+                "{name} counts as lost, and its disk is rejected from now on; {obstacle}"
             )?;
             return Ok(Exit::Done);
         }
         let left = Held::of(&status, node).replicas;
         let mut progress = format!("{name}: {left} replicas left");
-        for why in [&node.obstacle, &node.waits_for] {
+        for why in [&node.blocked_reason, &node.waits_for] {
             if !why.is_empty() {
                 progress += &format!("; {why}");
             }
@@ -248,8 +252,8 @@ async fn remove(name: &str, standing: Standing, admin: &Admin) -> Result<Exit, F
         }
         tokio::time::sleep(LOOK).await;
     }
-    let next = match standing {
-        Standing::Lost => "its disk is refused from now on",
+    let next = match state {
+        NodeState::Lost => "its disk is rejected from now on",
         _ => "stop it, and delete its data directory",
     };
     writeln!(std::io::stdout(), "{name} has left the cluster; {next}")?;

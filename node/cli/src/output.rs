@@ -42,7 +42,7 @@ impl Progress {
 pub(crate) struct Sent {
     pub(crate) id: String,
     pub(crate) to: String,
-    /// `accepted`, `delivered`, `read`, `expired`, `refused`, or `unknown` when no answer came in time.
+    /// `accepted`, `delivered`, `read`, `expired`, `rejected`, or `unknown` when no answer came in time.
     pub(crate) status: &'static str,
     pub(crate) seq: Option<u64>,
     /// Why the message has not reached the wanted status: a code of the protocol, or `TIMED_OUT`.
@@ -61,24 +61,24 @@ pub(crate) const UNKNOWN: &str = "unknown";
 pub(crate) const TIMED_OUT: &str = "TIMED_OUT";
 
 impl Sent {
-    pub(crate) fn of(answer: &Answer) -> Self {
+    pub(crate) fn of(response: &Answer) -> Self {
         Self {
-            id: answer.id.clone(),
-            to: answer.to.clone(),
-            status: status(answer.status),
+            id: response.id.clone(),
+            to: response.to.clone(),
+            status: status(response.status),
             // A blocked sender is not told.
-            seq: answer
+            seq: response
                 .place
                 .map(|place| place.seq)
                 .filter(|seq| *seq != DROPPED_SEQ),
-            code: answer
+            code: response
                 .error
                 .as_ref()
-                .map(|refusal| refusal.code.as_str_name().to_owned()),
-            retryable: answer
+                .map(|rejection| rejection.code.as_str_name().to_owned()),
+            retryable: response
                 .error
                 .as_ref()
-                .is_some_and(|refusal| refusal.retryable),
+                .is_some_and(|rejection| rejection.retryable),
         }
     }
 
@@ -114,7 +114,7 @@ impl Sent {
 /// The first number is that by which `roost send --reply` and the like name the message. In a group it is the same for all members.
 pub(crate) fn delivery(delivery: &Delivery, as_json: bool) -> String {
     let envelope = &delivery.envelope;
-    let seq = envelope.place.map_or(delivery.seq, |place| place.seq);
+    let seq = envelope.message_ref.map_or(delivery.seq, |place| place.seq);
     if !as_json {
         let body = body(envelope);
         let to = if envelope.to.is_empty() {
@@ -152,18 +152,18 @@ pub(crate) fn delivery(delivery: &Delivery, as_json: bool) -> String {
     if !envelope.group.is_empty() {
         fields["group"] = envelope.group.clone().into();
     }
-    if let Some(place) = envelope.place {
-        fields["place"] = place.seq.into();
+    if let Some(place) = envelope.message_ref {
+        fields["message_ref"] = place.seq.into();
     }
-    if let Some(about) = &envelope.about {
-        fields["about"] = json!({
+    if let Some(about) = &envelope.relates_to {
+        fields["relates_to"] = json!({
             "relation": relation(about),
             "author": about.author,
-            "seq": about.place.unwrap_or_default().seq,
+            "seq": about.message_ref.unwrap_or_default().seq,
         });
     }
-    if envelope.is_withdrawn {
-        fields["is_withdrawn"] = true.into();
+    if envelope.is_redacted {
+        fields["is_redacted"] = true.into();
     }
     match text_of(envelope) {
         Some(text) => fields["body"] = text.into(),
@@ -175,13 +175,13 @@ pub(crate) fn delivery(delivery: &Delivery, as_json: bool) -> String {
 /// What a message says, for people.
 pub(crate) fn body(envelope: &Envelope) -> String {
     let text = match text_of(envelope) {
-        _ if envelope.is_withdrawn => "(edited or deleted)".to_owned(),
+        _ if envelope.is_redacted => "(edited or deleted)".to_owned(),
         Some(text) => printable(&text),
         None => format!("({} bytes)", envelope.body.len()),
     };
-    match &envelope.about {
+    match &envelope.relates_to {
         Some(about) => {
-            let seq = about.place.unwrap_or_default().seq;
+            let seq = about.message_ref.unwrap_or_default().seq;
             format!("({} of {seq}) {text}", relation(about))
         }
         None => text,
@@ -255,7 +255,7 @@ pub(crate) fn status(status: Status) -> &'static str {
         Status::Delivered => "delivered",
         Status::Read => "read",
         Status::Expired => "expired",
-        Status::Refused => "refused",
+        Status::Rejected => "rejected",
         Status::Unspecified => UNKNOWN,
     }
 }

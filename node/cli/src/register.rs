@@ -25,7 +25,7 @@ has an account already, this device replaces all its devices and gets the messag
 beside the others, use `roost device link`.
 
 With --from you change your number: your contacts, your profile and your blocked users come along, and the old account is
-deleted. Your contacts see the new number as a new person, so tell them. Messages to the old number are refused from then on. If the command is
+deleted. Your contacts see the new number as a new person, so tell them. Messages to the old number are rejected from then on. If the command is
 interrupted, run it again to finish it.")]
 pub(crate) struct Args {
     /// Your phone number with country code, like +4915112345678 or "+49 (151) 123-45678".
@@ -79,12 +79,12 @@ async fn sign_up(
             Err(error) => error,
         };
         match &error {
-            Error::Refused(refusal) if refusal.code == Code::WrongPin => {
+            Error::Rejected(rejection) if rejection.code == Code::WrongPin => {
                 let next = ask_pin(questions, "This PIN is wrong. PIN").await;
                 // At the end of the input, the wrong PIN is the reason.
                 pin = next.map_err(|_| error)?;
             }
-            Error::Refused(refusal) if refusal.code == Code::Locked && lock.is_empty() => {
+            Error::Rejected(rejection) if rejection.code == Code::Locked && lock.is_empty() => {
                 let next = questions.ask("Code of the registration lock").await;
                 lock = next.map_err(|_| error)?;
             }
@@ -95,8 +95,8 @@ async fn sign_up(
 
 /// People copy a PIN with the spaces and dashes of the text message.
 async fn ask_pin(questions: &mut Questions, question: &str) -> Result<String, Failure> {
-    let answer = questions.ask(question).await?;
-    Ok(answer.replace([' ', '-'], ""))
+    let response = questions.ask(question).await?;
+    Ok(response.replace([' ', '-'], ""))
 }
 
 fn introduce(credentials: &Credentials, dir: &Path, server: &ServerArgs) -> Result<(), Failure> {
@@ -144,7 +144,7 @@ async fn change_number(
             "messages wait for {} on this device: receive them with `roost listen` first, or use --force",
             old.user
         );
-        return Err(Failure::new(Exit::Refused, what));
+        return Err(Failure::new(Exit::Rejected, what));
     }
     let mut questions = Questions::new();
     let credentials = if is_registered {
@@ -174,7 +174,7 @@ async fn change_number(
     introduce(&credentials, dir, server)?;
     writeln!(
         std::io::stdout(),
-        "{} is deleted, and messages to it are refused. Your contacts see {new} as a new person: tell them.",
+        "{} is deleted, and messages to it are rejected. Your contacts see {new} as a new person: tell them.",
         old.user
     )?;
     Ok(Exit::Done)

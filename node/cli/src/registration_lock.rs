@@ -2,7 +2,7 @@
 
 use std::io::Write as _;
 
-use roost_client::OwnAccount;
+use roost_client::AccountClient;
 
 use crate::connection_args::{ServerArgs, Who};
 use crate::exit_code::{Exit, Failure};
@@ -45,7 +45,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
 
 /// Asks for the code of the account's registration lock. Empty if there is none.
 pub(crate) async fn current_code(
-    account: &OwnAccount,
+    account: &AccountClient,
     questions: &mut Questions,
 ) -> Result<String, Failure> {
     if account.list_devices().await?.has_registration_lock {

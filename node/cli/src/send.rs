@@ -1,6 +1,6 @@
 //! `roost send`: sends one message, or one per line of standard input, pipelined. Results are printed in the order of the input.
 //!
-//! The number of messages in progress is bounded, so memory is bounded for any input; a further line waits. A refused line does
+//! The number of messages in progress is bounded, so memory is bounded for any input; a further line waits. A rejected line does
 //! not stop the rest. Messages that the server tells to wait do not time out while others are answered. After the first message that
 //! times out, no more lines are read.
 
@@ -18,7 +18,7 @@ use prost::Message as _;
 use roost_base::types::{UserId, check_message_id};
 use roost_client::wire::v1::Cursor;
 use roost_client::{
-    Client, Code, Error, File, Kind, Reference, Relation, SendOptions, Status, Trouble,
+    Client, Code, ConnectionState, Error, File, Kind, Reference, Relation, SendOptions, Status,
 };
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -106,14 +106,14 @@ impl About {
         let (relation, seq) = all.into_iter().find_map(|(it, seq)| Some((it, seq?)))?;
         let mut about = Reference {
             relation: relation.into(),
-            place: Some(Cursor {
+            message_ref: Some(Cursor {
                 incarnation: 0,
                 seq,
             }),
             ..Reference::default()
         };
         // In a group, the place says whose message it is.
-        let author = if about.withdraws() { from } else { to };
+        let author = if about.redacts() { from } else { to };
         if !UserId::is_group(author.as_str()) {
             about.author = author.to_string();
         }
@@ -149,8 +149,8 @@ struct Outcome {
 
 enum End {
     Reached,
-    Refused,
-    TimedOut(Option<Trouble>),
+    Rejected,
+    TimedOut(Option<ConnectionState>),
     /// The session has ended, so no more messages can be sent.
     Over(Error),
 }
@@ -180,9 +180,9 @@ impl Patience<'_> {
 
     /// As [`Patience::wait`], for an answer to the message.
     async fn answer<F: Future>(&self, future: F) -> Option<F::Output> {
-        let answer = self.wait(future).await?;
+        let response = self.wait(future).await?;
         *self.answered.lock() = Instant::now();
-        Some(answer)
+        Some(response)
     }
 
     fn deadline(&self) -> Instant {
@@ -193,13 +193,13 @@ impl Patience<'_> {
 #[derive(Default)]
 struct Tally {
     printed: usize,
-    refused: usize,
-    /// The code of the first refusal.
+    rejected: usize,
+    /// The code of the first rejection.
     why: Option<String>,
     timed_out: usize,
     /// How many of them got no answer at all. They may have arrived.
     unanswered: usize,
-    trouble: Option<Trouble>,
+    trouble: Option<ConnectionState>,
     over: Option<Failure>,
     /// Whether there were lines that were not read after a time-out.
     cut_short: bool,
@@ -253,7 +253,7 @@ async fn upload(args: &Args, server: &ServerArgs, path: &Path) -> Result<Vec<u8>
     let shown = Progress::new("uploaded");
     let file = account.upload(path, args.to.as_str(), |done, all| shown.show(done, all));
     let file = File {
-        text: args.text.clone().unwrap_or_default(),
+        caption: args.text.clone().unwrap_or_default(),
         ..file.await?
     };
     Ok(file.encode_to_vec())
@@ -315,10 +315,10 @@ async fn start<'a>(
     let id = id(args, number);
     let Line::Whole(body) = line else {
         let sent = Sent {
-            status: "refused",
+            status: "rejected",
             ..Sent::unknown(&id, args.to.as_str(), Code::TooLarge.as_str_name(), false)
         };
-        let end = End::Refused;
+        let end = End::Rejected;
         return Box::pin(async { Outcome { sent, end } });
     };
     let options = SendOptions {
@@ -353,31 +353,31 @@ async fn follow(
     handle: roost_client::SendHandle,
     patience: Patience<'_>,
 ) -> Outcome {
-    let answer = match patience.answer(handle).await {
-        Some(Ok(answer)) => answer,
+    let response = match patience.answer(handle).await {
+        Some(Ok(response)) => response,
         Some(Err(error)) => return over(id, args, error),
         None => {
             return timed_out(client, Sent::unknown(id, args.to.as_str(), TIMED_OUT, true));
         }
     };
-    let settled = client.wait_status(&answer, args.until.status());
+    let settled = client.wait_status(&response, args.until.status());
     match patience.answer(settled).await {
-        Some(Ok(answer)) => {
-            let end = match answer.status {
-                Status::Refused => End::Refused,
-                Status::Expired if args.until != Until::Accepted => End::Refused,
+        Some(Ok(response)) => {
+            let end = match response.status {
+                Status::Rejected => End::Rejected,
+                Status::Expired if args.until != Until::Accepted => End::Rejected,
                 _ => End::Reached,
             };
-            let sent = Sent::of(&answer);
+            let sent = Sent::of(&response);
             Outcome { sent, end }
         }
         // The message was accepted, but the server no longer knows its later status.
-        Some(Err(Error::Refused(refusal))) => Outcome {
+        Some(Err(Error::Rejected(rejection))) => Outcome {
             sent: Sent {
-                code: Some(refusal.code.as_str_name().to_owned()),
-                ..Sent::of(&answer)
+                code: Some(rejection.code.as_str_name().to_owned()),
+                ..Sent::of(&response)
             },
-            end: End::Refused,
+            end: End::Rejected,
         },
         Some(Err(error)) => over(id, args, error),
         None => timed_out(
@@ -385,7 +385,7 @@ async fn follow(
             Sent {
                 code: Some(TIMED_OUT.to_owned()),
                 retryable: true,
-                ..Sent::of(&answer)
+                ..Sent::of(&response)
             },
         ),
     }
@@ -395,7 +395,7 @@ fn over(id: &str, args: &Args, error: Error) -> Outcome {
     let code = match &error {
         Error::Unauthenticated(_) => Code::Unauthenticated,
         Error::Displaced => Code::Displaced,
-        Error::Ended(refusal) | Error::Refused(refusal) => refusal.code,
+        Error::Ended(rejection) | Error::Rejected(rejection) => rejection.code,
         _ => Code::Internal,
     };
     Outcome {
@@ -431,8 +431,8 @@ impl Tally {
         self.printed += 1;
         match outcome.end {
             End::Reached => true,
-            End::Refused => {
-                self.refused += 1;
+            End::Rejected => {
+                self.rejected += 1;
                 let why = outcome
                     .sent
                     .code
@@ -453,7 +453,7 @@ impl Tally {
         }
     }
 
-    /// A session that has ended outweighs time-outs, and time-outs outweigh refusals.
+    /// A session that has ended outweighs time-outs, and time-outs outweigh rejections.
     fn finish(self, args: &Args) -> Result<Exit, Failure> {
         if let Some(failure) = self.over {
             return Err(failure);
@@ -479,14 +479,14 @@ impl Tally {
             );
             return Err(Failure::timed_out(&what, self.trouble.as_ref()));
         }
-        if self.refused > 0 {
+        if self.rejected > 0 {
             let what = format!(
-                "{} of {} messages refused or expired, the first with {}; docs/PROTOCOL.md says what to do about each code",
-                self.refused,
+                "{} of {} messages rejected or expired, the first with {}; docs/PROTOCOL.md says what to do about each code",
+                self.rejected,
                 self.printed,
                 self.why.unwrap_or_default()
             );
-            return Err(Failure::new(Exit::Refused, what));
+            return Err(Failure::new(Exit::Rejected, what));
         }
         Ok(Exit::Done)
     }
@@ -508,7 +508,7 @@ mod tests {
             answered: &answered,
             timeout: Duration::from_secs(10),
         };
-        let answer = |after| patience.answer(sleep(Duration::from_secs(after)));
+        let response = |after| patience.answer(sleep(Duration::from_secs(after)));
         let begin = Instant::now();
         let never = async {
             (
@@ -516,7 +516,7 @@ mod tests {
                 begin.elapsed(),
             )
         };
-        let all = futures::join!(answer(8), answer(16), answer(24), never);
+        let all = futures::join!(response(8), response(16), response(24), never);
         assert_eq!(
             all,
             (

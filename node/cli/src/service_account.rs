@@ -8,7 +8,7 @@ use roost_base::config::Token;
 use roost_base::types::UserId;
 use roost_proto::admin::ChangeServiceResponse;
 use roost_proto::storage::service_change::Change;
-use roost_proto::storage::{Right, ServiceToken, Webhook};
+use roost_proto::storage::{Scope, ServiceToken, Webhook};
 
 use crate::connection_args::{AdminArgs, ServerArgs, parse_device, parse_user};
 use crate::exit_code::{Exit, Failure};
@@ -22,7 +22,7 @@ pub(crate) enum Action {
         token: TokenArgs,
         /// What the token allows, separated by commas.
         #[arg(long, value_delimiter = ',', default_value = "send")]
-        rights: Vec<Allowed>,
+        scopes: Vec<Allowed>,
     },
     /// Withdraw a token of a service, on all nodes at once.
     Revoke(TokenArgs),
@@ -38,7 +38,7 @@ pub(crate) enum Action {
         #[arg(long, conflicts_with = "url")]
         off: bool,
     },
-    /// Show the names and rights of a service's tokens, and its webhook.
+    /// Show the names and scopes of a service's tokens, and its webhook.
     Service(ServiceArgs),
 }
 
@@ -72,7 +72,7 @@ pub(crate) enum Allowed {
 
 pub(crate) async fn run(action: Action, server: &ServerArgs) -> Result<Exit, Failure> {
     let printed = match action {
-        Action::Token { token, rights } => grant(token, &rights, server).await?,
+        Action::Token { token, scopes } => grant(token, &scopes, server).await?,
         Action::Revoke(token) => revoke(token, server).await?,
         Action::Webhook { service, url, .. } => {
             let webhook = Webhook {
@@ -105,19 +105,19 @@ impl ServiceArgs {
 /// Returns the token. The cluster gets only its hash.
 async fn grant(
     args: TokenArgs,
-    rights: &[Allowed],
+    scopes: &[Allowed],
     server: &ServerArgs,
 ) -> Result<String, Failure> {
     let token = format!("{}.{}", args.service.user, Token::draw().reveal());
-    let rights = rights.iter().map(|allowed| match allowed {
-        Allowed::Send => Right::Send,
-        Allowed::Users => Right::Users,
-        Allowed::Groups => Right::Groups,
+    let scopes = scopes.iter().map(|allowed| match allowed {
+        Allowed::Send => Scope::Send,
+        Allowed::Users => Scope::Users,
+        Allowed::Groups => Scope::Groups,
     });
     let grant = Change::Grant(ServiceToken {
         name: args.name,
         hash: Hash::of(token.as_bytes()).as_bytes().to_vec().into(),
-        rights: rights.map(i32::from).collect(),
+        scopes: scopes.map(i32::from).collect(),
     });
     args.service.change(Some(grant), server).await?;
     Ok(token)
@@ -138,7 +138,7 @@ async fn revoke(
             "{0} has no token {name}; `roost account service {0}` shows its tokens",
             service.user
         );
-        return Err(Failure::new(Exit::Refused, why));
+        return Err(Failure::new(Exit::Rejected, why));
     }
     service
         .change(Some(Change::Revoke(name.clone())), server)
@@ -149,9 +149,9 @@ async fn revoke(
 fn shown(known: ChangeServiceResponse) -> String {
     let service = known.service.unwrap_or_default();
     let tokens = service.tokens.iter().map(|token| {
-        let rights = token.rights().map(|right| right.as_str_name());
-        let rights: Vec<&str> = rights.map(|it| it.trim_start_matches("RIGHT_")).collect();
-        format!("token {}: {}", token.name, rights.join(", ").to_lowercase())
+        let scopes = token.scopes().map(|right| right.as_str_name());
+        let scopes: Vec<&str> = scopes.map(|it| it.trim_start_matches("SCOPE_")).collect();
+        format!("token {}: {}", token.name, scopes.join(", ").to_lowercase())
     });
     let url = service.webhook.as_ref().map_or("none", |it| &it.url);
     let lines = tokens.chain([format!("webhook: {}", printable(url))]);

@@ -128,8 +128,8 @@ async fn recover(
     eprintln!("{UNDONE}");
     let shards = match shard {
         Choice::One(shard) => {
-            let answer = recover_one(shard, request, admin).await?;
-            writeln!(out, "{}", told(shard, &answer))?;
+            let response = recover_one(shard, request, admin).await?;
+            writeln!(out, "{}", told(shard, &response))?;
             return Ok(Exit::Done);
         }
         Choice::All => {
@@ -147,7 +147,7 @@ async fn recover(
     let mut failed = 0;
     for shard in &shards {
         match recover_one(*shard, request, admin).await {
-            Ok(answer) => writeln!(out, "{}", told(*shard, &answer))?,
+            Ok(response) => writeln!(out, "{}", told(*shard, &response))?,
             Err(error) if *shard == ShardId::META && !request.dry_run => return Err(error.into()),
             Err(error) => {
                 failed += 1;
@@ -158,7 +158,7 @@ async fn recover(
     match failed {
         0 => Ok(Exit::Done),
         _ => Err(Failure::new(
-            Exit::Refused,
+            Exit::Rejected,
             format!("{failed} of {} shards cannot be recovered", shards.len()),
         )),
     }
@@ -185,17 +185,17 @@ async fn recover_one(
         ..request.clone()
     };
     loop {
-        let answer = admin.recover_shard(request.clone()).await?;
-        if !answer.is_under_way || request.dry_run {
-            return Ok(answer);
+        let response = admin.recover_shard(request.clone()).await?;
+        if !response.in_progress || request.dry_run {
+            return Ok(response);
         }
         tokio::time::sleep(ASK_AGAIN).await;
     }
 }
 
-fn told(shard: ShardId, answer: &RecoverShardResponse) -> String {
-    match answer.loss.as_str() {
-        "" => format!("shard {shard} continues with the data of {}", answer.node),
+fn told(shard: ShardId, response: &RecoverShardResponse) -> String {
+    match response.loss.as_str() {
+        "" => format!("shard {shard} continues with the data of {}", response.node),
         loss => format!("shard {shard}: {loss}"),
     }
 }

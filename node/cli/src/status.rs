@@ -156,7 +156,7 @@ pub(crate) fn to_text(status: &StatusResponse) -> String {
         text +=
             &format!("shard {shard} had lost its majority and was recovered from {node} at {at}\n");
     }
-    if let Some(last) = status.restorations.last() {
+    if let Some(last) = status.restores.last() {
         let (at, of) = (time(last.restored_ms), time(last.backup_ms));
         text += &format!("restored at {at} from the backup of {of}\n");
     }

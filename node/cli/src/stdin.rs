@@ -55,7 +55,7 @@ impl Questions {
             if io::stdin().is_terminal() {
                 eprint!("{question}: ");
             }
-            let answer = match self.lines.recv().await {
+            let response = match self.lines.recv().await {
                 Some(Ok(Line::Whole(line))) => String::from_utf8_lossy(&line).trim().to_owned(),
                 Some(Ok(Line::TooLong)) => return Err(Failure::usage("this answer is too long")),
                 Some(Err(error)) => {
@@ -67,8 +67,8 @@ impl Questions {
                     return Err(Failure::new(Exit::Credentials, what));
                 }
             };
-            if !answer.is_empty() {
-                return Ok(answer);
+            if !response.is_empty() {
+                return Ok(response);
             }
         }
     }

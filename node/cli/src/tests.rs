@@ -7,11 +7,12 @@ use bytes::Bytes;
 use clap::Parser as _;
 use roost_admin_client::AdminError;
 use roost_client::{
-    Code, Cursor, Delivery, Envelope, Error, Kind, Receipt, Refusal, Status, Trouble, Trust,
+    Code, ConnectionState, Cursor, Delivery, Envelope, Error, Kind, Receipt, ServerError, Status,
+    Trust,
 };
 use roost_proto::accounts::AccountDevice;
 use roost_proto::admin;
-use roost_proto::storage::Standing;
+use roost_proto::storage::NodeState;
 use serde_json::{Value, json};
 
 use crate::connection_args::{Who, parse_user};
@@ -20,8 +21,8 @@ use crate::exit_code::{Exit, Failure};
 use crate::output::{Sent, TIMED_OUT};
 use crate::{Cli, Command, device, node_admin, output, top};
 
-fn refusal(code: Code) -> Refusal {
-    Refusal {
+fn rejection(code: Code) -> ServerError {
+    ServerError {
         code,
         message: String::new(),
         retryable: false,
@@ -51,7 +52,7 @@ fn the_surface_parses() {
         "roost contact list --as +4915112345678",
         "roost contact add --as +4915112345678 +4915187654321 --name Bob",
         "roost contact allow --as +4915112345678 +4915187654321",
-        "roost profile --as +4915112345678 --name Ann --picture ann.png --contacts-only true",
+        "roost profile --as +4915112345678 --name Ann --avatar ann.png --contacts-only true",
         "roost profile --as +4915112345678 +4915187654321",
         "roost block --as +4915112345678",
         "roost block --as +4915112345678 news",
@@ -84,7 +85,7 @@ fn the_surface_parses() {
 }
 
 #[test]
-fn nonsense_is_refused() {
+fn nonsense_is_rejected() {
     for line in [
         "roost",
         "roost fly",
@@ -215,7 +216,7 @@ fn a_device_for_people() {
         name: "tablet".to_owned(),
         is_caller: true,
         has_password: false,
-        seen_day: 20_000,
+        last_seen_day: 20_000,
     };
     let expected = "tablet  last connected 2024-10-04  this device";
     assert_eq!(device::line(&device), expected);
@@ -225,19 +226,19 @@ fn a_device_for_people() {
 fn every_failure_has_its_exit_code() {
     let client = |error: Error| Failure::from(error).exit().code();
     assert_eq!(
-        client(Error::Unauthenticated(refusal(Code::Unauthenticated))),
+        client(Error::Unauthenticated(rejection(Code::Unauthenticated))),
         77
     );
     assert_eq!(client(Error::Displaced), 1);
-    assert_eq!(client(Error::Refused(refusal(Code::NotFound))), 1);
-    assert_eq!(client(Error::Refused(refusal(Code::Internal))), 2);
-    assert_eq!(client(Error::Refused(refusal(Code::WrongPin))), 77);
-    let elsewhere = refusal(Code::RegisteredElsewhere);
+    assert_eq!(client(Error::Rejected(rejection(Code::NotFound))), 1);
+    assert_eq!(client(Error::Rejected(rejection(Code::Internal))), 2);
+    assert_eq!(client(Error::Rejected(rejection(Code::WrongPin))), 77);
+    let elsewhere = rejection(Code::RegisteredElsewhere);
     assert_eq!(client(Error::Ended(elsewhere)), 77);
-    let too_many = Failure::from(Refusal {
+    let too_many = Failure::from(ServerError {
         retryable: true,
         retry_after: Some(Duration::from_millis(90_500)),
-        ..refusal(Code::TooManyRequests)
+        ..rejection(Code::TooManyRequests)
     });
     assert_eq!(too_many.exit(), Exit::TimedOut);
     assert!(
@@ -248,22 +249,26 @@ fn every_failure_has_its_exit_code() {
     assert_eq!(client(Error::Invalid(String::new())), 64);
     assert_eq!(client(Error::Closed), 2);
     let admin = |error: AdminError| Failure::from(error).exit().code();
-    assert_eq!(admin(refusal(Code::Unauthenticated).into()), 77);
-    assert_eq!(admin(refusal(Code::NotFound).into()), 1);
-    let busy = |code| admin(AdminError::Unavailable(refusal(code)));
+    assert_eq!(admin(rejection(Code::Unauthenticated).into()), 77);
+    assert_eq!(admin(rejection(Code::NotFound).into()), 1);
+    let busy = |code| admin(AdminError::Unavailable(rejection(code)));
     assert_eq!((busy(Code::Unavailable), busy(Code::Overloaded)), (69, 4));
-    let late = |trouble: Option<&Trouble>| Failure::timed_out("late", trouble).exit();
+    let late = |trouble: Option<&ConnectionState>| Failure::timed_out("late", trouble).exit();
     assert_eq!(late(None), Exit::TimedOut);
     assert_eq!(
-        late(Some(&Trouble::Refused(refusal(Code::Overloaded)))),
+        late(Some(&ConnectionState::Rejected(rejection(
+            Code::Overloaded
+        )))),
         Exit::TimedOut
     );
     assert_eq!(
-        late(Some(&Trouble::Refused(refusal(Code::Unavailable)))),
+        late(Some(&ConnectionState::Rejected(rejection(
+            Code::Unavailable
+        )))),
         Exit::Unavailable
     );
     assert_eq!(
-        late(Some(&Trouble::Disconnected(String::new()))),
+        late(Some(&ConnectionState::Disconnected(String::new()))),
         Exit::Unavailable
     );
     assert_eq!(
@@ -379,26 +384,26 @@ fn a_receipt_as_json() {
 
 #[test]
 fn the_nodes_as_a_table() {
-    let node = |id: &str, standing: Standing| admin::Node {
+    let node = |id: &str, state: NodeState| admin::Node {
         id: id.to_owned(),
         name: format!("node-{id}"),
         ready: true,
-        standing: standing.into(),
+        state: state.into(),
         ..admin::Node::default()
     };
     let leaving = admin::Node {
         zone: "cellar".to_owned(),
         ready: false,
-        obstacle: "no room".to_owned(),
+        blocked_reason: "no room".to_owned(),
         waits_for: "node-1 does not answer".to_owned(),
-        ..node("2", Standing::Leaving)
+        ..node("2", NodeState::Leaving)
     };
     let replica = |node: &str| admin::Replica {
         node: node.to_owned(),
         ..admin::Replica::default()
     };
     let status = admin::StatusResponse {
-        nodes: vec![node("1", Standing::Serving), leaving],
+        nodes: vec![node("1", NodeState::Serving), leaving],
         shards: vec![admin::Shard {
             leader: "2".to_owned(),
             replicas: vec![replica("2")],

@@ -26,7 +26,7 @@ enum Action {
 
 pub(crate) async fn change(args: AdminTokenArgs, server: &ServerArgs) -> Result<Exit, Failure> {
     let Action::Change(admin) = args.action;
-    admin.admin(server)?.change_token().await?;
+    admin.admin(server)?.rotate_token().await?;
     let done = "the admin token has ended; within seconds each node writes the new one to admin.token in its data directory";
     writeln!(io::stdout(), "{done}")?;
     Ok(Exit::Done)

@@ -67,7 +67,7 @@ pub(crate) fn view(before: &StatusResponse, now: &StatusResponse, elapsed: Durat
     let oldest = Duration::from_secs(queues.oldest_ms / 1_000);
     let mut text = format!(
         "{ready} of {} nodes ready   {} shards, {} without a leader\n\
-         accepted {:.0}/s   delivered {:.0}/s   refused {:.0}/s\n\
+         accepted {:.0}/s   delivered {:.0}/s   rejected {:.0}/s\n\
          waiting {} messages, {} MB, oldest {}\n\n\
          {:20} {:>5} {:>5} {:>8} {:>9} {:>9} {:>7} {:>5}\n",
         now.nodes.len(),
@@ -75,7 +75,7 @@ pub(crate) fn view(before: &StatusResponse, now: &StatusResponse, elapsed: Durat
         leaderless.count(),
         sum(|rates| rates.accepted),
         sum(|rates| rates.delivered),
-        sum(|rates| rates.refused),
+        sum(|rates| rates.rejected),
         queues.entries,
         queues.bytes / 1_000_000,
         humantime::format_duration(oldest),
@@ -104,7 +104,7 @@ fn load(status: &StatusResponse, id: &str) -> Option<Load> {
 struct Rates {
     accepted: f64,
     delivered: f64,
-    refused: f64,
+    rejected: f64,
     /// Mean time of a sync in milliseconds.
     sync_ms: f64,
 }
@@ -121,7 +121,7 @@ impl Rates {
         Self {
             accepted: rate(before.accepted, now.accepted),
             delivered: rate(before.delivered, now.delivered),
-            refused: rate(before.refused, now.refused),
+            rejected: rate(before.rejected, now.rejected),
             sync_ms: (now.sync_seconds - before.sync_seconds).max(0.0) * 1_000.0 / syncs,
         }
     }

@@ -25,8 +25,8 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     let mut questions = Questions::new();
     if std::io::stdin().is_terminal() {
         let question = format!("To delete the account {user}, type its phone number again");
-        let answer = questions.ask(&question).await?;
-        if parse_user(&answer).as_ref() != Ok(user) {
+        let response = questions.ask(&question).await?;
+        if parse_user(&response).as_ref() != Ok(user) {
             return Err(Failure::usage(
                 "this is another number: nothing was deleted",
             ));

@@ -5,7 +5,7 @@ use std::io::Write as _;
 
 use clap::Subcommand;
 use roost_proto::admin::{Node, StatusResponse};
-use roost_proto::storage::Standing;
+use roost_proto::storage::NodeState;
 
 use crate::connection_args::{AdminArgs, ServerArgs};
 use crate::exit_code::{Exit, Failure};
@@ -43,7 +43,7 @@ fn to_text(status: &StatusResponse) -> String {
     let nodes = status
         .nodes
         .iter()
-        .filter(|node| node.standing() != Standing::Lost);
+        .filter(|node| node.state() != NodeState::Lost);
     let nodes: Vec<&Node> = nodes.collect();
     let newest = nodes
         .iter()
@@ -79,7 +79,7 @@ fn next(status: &StatusResponse, nodes: &[&Node], newest: u32) -> String {
             unready.join(", ")
         )
     } else if newest > status.active_level {
-        let when = match status.level_rises_ms {
+        let when = match status.auto_upgrade_ms {
             0 => "in a day".to_owned(),
             at_ms => format!("at {}", time(at_ms)),
         };

@@ -155,7 +155,7 @@ impl Syncer {
         }
     }
 
-    /// The start of the sync in progress, if there is one. After three times `raft.election_ms` the node must stop its
+    /// The start of the sync in progress, if there is one. After three times `raft.election_timeout_ms` the node must stop its
     /// heartbeats.
     #[must_use]
     pub fn outstanding_since(&self) -> Option<Instant> {
@@ -301,10 +301,10 @@ mod tests {
         let store = MemoryStore::new();
         let syncer = Syncer::inline(Arc::new(store.clone()), never_fails);
         put(&store);
-        let (answer, answers) = mpsc::channel();
+        let (response, responses) = mpsc::channel();
         let then = store.clone();
-        syncer.request(Box::new(move || answer.send(then.unsynced()).unwrap()));
-        assert_eq!(answers.try_recv(), Ok(0));
+        syncer.request(Box::new(move || response.send(then.unsynced()).unwrap()));
+        assert_eq!(responses.try_recv(), Ok(0));
         assert_eq!((store.syncs(), syncer.stats().answered), (1, 1));
         assert_eq!(syncer.outstanding_since(), None);
     }
@@ -316,11 +316,11 @@ mod tests {
         const REQUESTS: usize = 100;
         let store = MemoryStore::new();
         let syncer = Syncer::start(Arc::new(store.clone()), never_fails).unwrap();
-        let (answer, answers) = mpsc::channel();
+        let (response, responses) = mpsc::channel();
         let request = |number: usize| {
             put(&store);
-            let answer = answer.clone();
-            syncer.request(Box::new(move || answer.send(number).unwrap()));
+            let response = response.clone();
+            syncer.request(Box::new(move || response.send(number).unwrap()));
         };
         store.block_syncs(true);
         request(0);
@@ -329,10 +329,10 @@ mod tests {
         }
         (1..REQUESTS).for_each(request);
         assert_eq!(syncer.waiting(), REQUESTS - 1);
-        assert!(answers.try_recv().is_err());
+        assert!(responses.try_recv().is_err());
         store.block_syncs(false);
         for number in 0..REQUESTS {
-            assert_eq!(answers.recv().unwrap(), number);
+            assert_eq!(responses.recv().unwrap(), number);
         }
         assert_eq!((store.syncs(), store.unsynced()), (2, 0));
         assert_eq!(syncer.stats().answered, REQUESTS as u64);
@@ -361,27 +361,27 @@ mod tests {
             failure.send(error).unwrap();
         })
         .unwrap();
-        let (answer, answers) = mpsc::channel();
-        let again = answer.clone();
+        let (response, responses) = mpsc::channel();
+        let again = response.clone();
         store.fail_syncs(true);
-        syncer.request(Box::new(move || answer.send(()).unwrap()));
+        syncer.request(Box::new(move || response.send(()).unwrap()));
         assert!(matches!(failures.recv().unwrap(), Error::Io { .. }));
         store.fail_syncs(false);
         syncer.request(Box::new(move || again.send(()).unwrap()));
         assert!(syncer.outstanding_since().is_some());
         drop(syncer);
-        assert!(answers.try_recv().is_err());
+        assert!(responses.try_recv().is_err());
     }
 
     #[test]
     fn stopping_answers_what_waits() {
         let store = MemoryStore::new();
         let syncer = Syncer::start(Arc::new(store.clone()), never_fails).unwrap();
-        let (answer, answers) = mpsc::channel();
+        let (response, responses) = mpsc::channel();
         put(&store);
-        syncer.request(Box::new(move || answer.send(()).unwrap()));
+        syncer.request(Box::new(move || response.send(()).unwrap()));
         drop(syncer);
-        assert!(answers.try_recv().is_ok());
+        assert!(responses.try_recv().is_ok());
         assert_eq!(store.unsynced(), 0);
     }
 }

@@ -141,10 +141,10 @@ pub struct Script {
 impl Script {
     /// `answer` returns `None` for a node that cannot be reached.
     pub fn new(
-        answer: impl Fn(NodeId, &Request) -> Option<Response> + std::marker::Send + Sync + 'static,
+        response: impl Fn(NodeId, &Request) -> Option<Response> + std::marker::Send + Sync + 'static,
     ) -> Self {
         Self {
-            answer: Box::new(answer),
+            answer: Box::new(response),
             calls: Mutex::default(),
             delay: Duration::from_millis(1),
             attached: None,
@@ -232,7 +232,7 @@ pub fn answered(outcome: roost_proto::storage::outcome::Outcome) -> Option<Respo
 /// The answer of a leader that counts in limits. `None` for other requests.
 pub fn counted(limiter: &KeyedRateLimiter<(u64, u32)>, request: &Request) -> Option<Response> {
     let Some(request::Request::Shard(ShardRequest {
-        request: Some(shard_request::Request::Spend(spend)),
+        request: Some(shard_request::Request::Charge(spend)),
         ..
     })) = &request.request
     else {
@@ -240,7 +240,7 @@ pub fn counted(limiter: &KeyedRateLimiter<(u64, u32)>, request: &Request) -> Opt
     };
     Some(Response {
         response: Some(response::Response::Shard(ShardResponse {
-            response: Some(shard_response::Response::Spent(limiter.spend(spend))),
+            response: Some(shard_response::Response::Charge(limiter.spend(spend))),
         })),
     })
 }
@@ -262,11 +262,11 @@ impl Peers for Script {
     ) -> BoxFuture<'_, Result<Response, peer::Error>> {
         // Unless the test says otherwise, no limit is reached.
         let allowed = || counted(&KeyedRateLimiter::default(), &request);
-        let answer = (self.answer)(node, &request).or_else(allowed);
+        let response = (self.answer)(node, &request).or_else(allowed);
         self.calls.lock().push((node, request));
         async move {
             tokio::time::sleep(self.delay).await;
-            answer.ok_or(peer::Error::Unreachable(node))
+            response.ok_or(peer::Error::Unreachable(node))
         }
         .boxed()
     }

@@ -174,7 +174,7 @@ fn frames() -> Vec<Bytes> {
     let send = v1::client_frame::Frame::Send(v1::Send {
         id: "m1".to_owned(),
         to: "bob".to_owned(),
-        chain: 1,
+        producer_id: 1,
         position: 1,
         kind: v1::Kind::Text.into(),
         body: Bytes::from_static(b"Hello"),

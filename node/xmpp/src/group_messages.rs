@@ -81,12 +81,12 @@ impl Groups {
         self.of(group).unanswered += 1;
     }
 
-    /// The group has accepted a message of the client, or refused it.
+    /// The group has accepted a message of the client, or rejected it.
     pub(crate) fn answer(&mut self, group: &str, accepted: Option<Envelope>, now: Instant) {
         let known = self.of(group);
         known.unanswered = known.unanswered.saturating_sub(1);
         if let Some(own) = accepted.filter(|_| known.room == Some(Room::Entered)) {
-            let place = own.place.unwrap_or_default().seq;
+            let place = own.message_ref.unwrap_or_default().seq;
             let until = now + ORDER_WITHIN;
             let due = Due::Own(Box::new(own));
             self.waiting.insert((group.to_owned(), place), (until, due));
@@ -162,7 +162,7 @@ fn place(incoming: &Incoming) -> Option<(&str, Cursor)> {
         Incoming::Copy(entry) => (&entry.envelope.to, &entry.envelope),
         Incoming::Skipped { .. } | Incoming::Missing { .. } => return None,
     };
-    let place = (group.as_str(), envelope.place?);
+    let place = (group.as_str(), envelope.message_ref?);
     UserId::is_group(group).then_some(place)
 }
 
@@ -179,7 +179,7 @@ mod tests {
         };
         Envelope {
             group: group.to_owned(),
-            place: Some(place),
+            message_ref: Some(place),
             ..Envelope::default()
         }
     }
@@ -197,7 +197,7 @@ mod tests {
         let next = std::iter::from_fn(|| groups.next(now, false));
         let places = next.map(|due| match due {
             Due::Entry(entry) => place(&entry).map_or(0, |(_, place)| place.seq).to_string(),
-            Due::Own(own) => format!("-{}", own.place.unwrap_or_default().seq),
+            Due::Own(own) => format!("-{}", own.message_ref.unwrap_or_default().seq),
         });
         places.collect::<Vec<_>>().join(" ")
     }

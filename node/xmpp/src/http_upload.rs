@@ -107,7 +107,7 @@ async fn share(
     let media = xmpp.gate.media()?;
     let link = (owner, id, until_ms.parse().ok()?, proof);
     let (file, _) = media.follow(Purpose::Download, link).await.ok()?;
-    if !file.row.is_whole || media.share(by, id, to).await.is_err() {
+    if !file.row.is_complete || media.share(by, id, to).await.is_err() {
         return None;
     }
     let text = message.child(ns::CLIENT, "body").map(Element::text);
@@ -117,14 +117,14 @@ async fn share(
         r#type: file.row.r#type,
         size: file.row.size,
         digest: file.row.digest,
-        text: text.unwrap_or_default().replace(&url, "").trim().to_owned(),
+        caption: text.unwrap_or_default().replace(&url, "").trim().to_owned(),
         ..File::default()
     })
 }
 
 /// A message with a file as XMPP clients know it: a link, which they show as a picture. `None` for other messages.
 pub(crate) fn linked(xmpp: &Xmpp, envelope: &Envelope) -> Option<Envelope> {
-    if envelope.kind() != Kind::File || envelope.is_withdrawn {
+    if envelope.kind() != Kind::File || envelope.is_redacted {
         return None;
     }
     let file = File::decode(envelope.body.clone()).ok()?;
@@ -136,10 +136,10 @@ pub(crate) fn linked(xmpp: &Xmpp, envelope: &Envelope) -> Option<Envelope> {
     let about = about(&file, &url);
     let stanza = Stanza {
         // Clients show the picture only if there is no other text.
-        text: if file.text.is_empty() {
+        text: if file.caption.is_empty() {
             url
         } else {
-            format!("{}\n{url}", file.text)
+            format!("{}\n{url}", file.caption)
         },
         payload: allowlist::pack([&out_of_band, &about].into_iter(), allowlist::in_message),
         ..Stanza::default()

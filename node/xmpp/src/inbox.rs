@@ -96,7 +96,7 @@ impl Received {
     fn message(&mut self, delivery: &Delivery) -> Option<Element> {
         let (envelope, cursor) = (&delivery.envelope, delivery.cursor());
         let source = Source::from(envelope);
-        let (stanza, place) = match envelope.place {
+        let (stanza, place) = match envelope.message_ref {
             Some(place) if UserId::is_group(&envelope.group) => {
                 (self.in_room(envelope)?, place.into())
             }
@@ -122,7 +122,7 @@ impl Received {
 
     fn carbon(&mut self, envelope: &Envelope) -> Option<Element> {
         let (own, peer) = (self.own.clone(), self.xmpp.address(&envelope.to));
-        let place = envelope.place.unwrap_or_default().into();
+        let place = envelope.message_ref.unwrap_or_default().into();
         let sent = self.translate(envelope, (&envelope.to, place), (&own, &peer))?;
         Some(messages::carbon(
             sent,
@@ -148,7 +148,7 @@ impl Received {
     fn in_room(&mut self, envelope: &Envelope) -> Option<Element> {
         let group = &*envelope.group;
         let from = self.xmpp.occupant(group, &envelope.from);
-        let at = (group, envelope.place.unwrap_or_default().into());
+        let at = (group, envelope.message_ref.unwrap_or_default().into());
         match self.groups.room(group) {
             Some(Room::Entered) => self.shown(envelope, at, &from),
             _ => {
@@ -281,7 +281,7 @@ pub(crate) fn change(incoming: &Incoming) -> Option<Change> {
     };
     match notice_of(&notice.envelope)? {
         notice::Notice::ContactChanged(changed) => {
-            let allowed = changed.step() == Subscription::Subscribed;
+            let allowed = changed.action() == Subscription::Subscribed;
             let contact = changed.contact.filter(|_| allowed);
             contact.map(|contact| Change::Allowed(contact.user))
         }
@@ -301,7 +301,7 @@ pub(crate) fn presence(stanza: &Element) -> Presence {
         online: true,
         show: text("show").unwrap_or_default(),
         text: text("status").unwrap_or_default(),
-        picture: picture.map(Element::text).unwrap_or_default(),
+        avatar: picture.map(Element::text).unwrap_or_default(),
         payload: allowlist::pack(stanza.children(), allowlist::in_presence),
     }
 }
@@ -316,8 +316,8 @@ pub(crate) fn shown(presence: &Presence, from: &str, to: &str) -> Element {
     }
     let texts = [("show", &presence.show), ("status", &presence.text)].into_iter();
     let texts = texts.filter(|(_, text)| !text.is_empty());
-    let picture = (!presence.picture.is_empty()).then(|| {
-        let photo = Element::new(ns::CARD_UPDATE, "photo").saying(&*presence.picture);
+    let picture = (!presence.avatar.is_empty()).then(|| {
+        let photo = Element::new(ns::CARD_UPDATE, "photo").saying(&*presence.avatar);
         Element::new(ns::CARD_UPDATE, "x").holding(photo)
     });
     stanza
@@ -365,7 +365,7 @@ mod tests {
                     <x xmlns='vcard-temp:x:update'><photo>da39a3</photo></x><c xmlns='http://jabber.org/protocol/caps' \
                     ver='1'/><delay xmlns='urn:xmpp:delay'/></presence>";
         let sent = presence(&xml::parse(text, 1000).unwrap());
-        assert_eq!((&*sent.show, &*sent.picture), ("away", "da39a3"));
+        assert_eq!((&*sent.show, &*sent.avatar), ("away", "da39a3"));
         let stanza = shown(&sent, "a@b/1", "c@b/d");
         assert_eq!(presence(&stanza), sent);
         assert!(stanza.child(ns::CAPABILITIES, "c").is_some());

@@ -134,7 +134,7 @@ async fn authenticate(
                 "this server offers SCRAM-SHA-256 and PLAIN",
             )),
         };
-        let (credential, answer) = match tried {
+        let (credential, response) = match tried {
             Ok(proved) => proved,
             Err((condition, text)) => {
                 fail(wire, condition, text);
@@ -145,10 +145,10 @@ async fn authenticate(
         match accounts.log_in(connection, credential).await {
             Ok((identity, known)) => {
                 let success = Element::new(ns::SASL, "success");
-                wire.put(&if answer.is_empty() {
+                wire.put(&if response.is_empty() {
                     success
                 } else {
-                    success.saying(STANDARD.encode(answer))
+                    success.saying(STANDARD.encode(response))
                 });
                 let cursor = Cursor::from(known.cursor.unwrap_or_default());
                 return Ok(Login {
@@ -202,7 +202,7 @@ async fn scram(
         Ok(devices) => devices,
         Err(error) => return Ok(Err((condition(&error), "the cluster does not answer"))),
     };
-    let (device, key, answer) = match challenge.check(&last, &devices) {
+    let (device, key, response) = match challenge.check(&last, &devices) {
         Some(proof) => (proof.device, proof.key, proof.answer),
         // The login fails with this random key, and counts as one with a wrong key.
         None => (0, rand::random(), String::new()),
@@ -212,7 +212,7 @@ async fn scram(
         device,
         key: Bytes::copy_from_slice(&key),
     };
-    Ok(Ok((credential, answer)))
+    Ok(Ok((credential, response)))
 }
 
 /// Sends a challenge and returns the client's response. `None` if the client has sent something else.
@@ -286,10 +286,10 @@ pub(crate) fn bind(
     let address = xmpp.device_address(identity.user.as_str(), identity.device);
     let address = Element::new(ns::BIND, "jid").saying(address);
     let bound = Element::new(ns::BIND, "bind").holding(address);
-    let answer = Element::new(ns::CLIENT, "iq")
+    let response = Element::new(ns::CLIENT, "iq")
         .with("type", "result")
         .with("id", asked.attribute("id").unwrap_or_default());
-    wire.put(&answer.holding(bound));
+    wire.put(&response.holding(bound));
     Ok(())
 }
 

@@ -61,8 +61,8 @@ pub(crate) struct Earlier {
 impl Names {
     /// Remembers that the client knows a message of `chat` by this id.
     pub(crate) fn remember(&mut self, chat: &str, envelope: &Envelope, place: Cursor, id: &str) {
-        let about = envelope.about.as_deref();
-        let (form, place) = match about.map(|about| (about.relation(), about.place)) {
+        let about = envelope.relates_to.as_deref();
+        let (form, place) = match about.map(|about| (about.relation(), about.message_ref)) {
             Some((Relation::Reaction | Relation::Deletion, _)) => return,
             Some((Relation::Edit, edited)) => (Form::Edit, edited.unwrap_or_default().into()),
             _ if file_of(envelope).is_some() => (Form::File, place),
@@ -123,19 +123,19 @@ impl Names {
         Some(Reference {
             relation: relation.into(),
             author: author.to_owned(),
-            place: Some(place.into()),
+            message_ref: Some(place.into()),
         })
     }
 
     /// The message that an envelope of `chat` is about. `None` if the client's id for it is unknown. The envelope has a `group` only if
     /// the client shows it in a room.
     pub(crate) fn earlier(&self, chat: &str, envelope: &Envelope) -> Option<Earlier> {
-        let about = envelope.about.as_deref()?;
-        let mut place = Cursor::from(about.place?);
+        let about = envelope.relates_to.as_deref()?;
+        let mut place = Cursor::from(about.message_ref?);
         let (is_group, is_in_room) = (UserId::is_group(chat), !envelope.group.is_empty());
         if is_group {
             // The group has checked the sender's right for its present incarnation only.
-            place.incarnation = envelope.place?.incarnation;
+            place.incarnation = envelope.message_ref?.incarnation;
         }
         // Each of two people has places of its own. Outside its room, each member of a group has a chat of its own.
         let author = if is_group {
@@ -217,7 +217,7 @@ mod tests {
     fn by(from: &str) -> Envelope {
         Envelope {
             from: from.to_owned(),
-            place: Some(at(99).into()),
+            message_ref: Some(at(99).into()),
             ..Envelope::default()
         }
     }
@@ -226,10 +226,10 @@ mod tests {
         let about = Reference {
             relation: relation.into(),
             author: author.to_owned(),
-            place: Some(at(seq).into()),
+            message_ref: Some(at(seq).into()),
         };
         Envelope {
-            about: Some(Box::new(about)),
+            relates_to: Some(Box::new(about)),
             ..by(from)
         }
     }
@@ -244,7 +244,7 @@ mod tests {
     /// The author and place of the message that Ann's client names.
     fn named(names: &Names, chat: &str, relation: Relation, id: &str) -> Option<String> {
         let about = names.reference((chat, "ann"), relation, id)?;
-        Some(format!("{} {}", about.author, about.place?.seq))
+        Some(format!("{} {}", about.author, about.message_ref?.seq))
     }
 
     fn earlier(names: &Names, chat: &str, envelope: Envelope) -> Option<String> {

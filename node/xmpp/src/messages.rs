@@ -127,8 +127,8 @@ fn content(message: &Element, about: Option<&Reference>) -> (Option<String>, Str
 
 /// What an envelope has for people. `None` for data, for kinds that this node does not know, and for an edit that a later one replaces.
 fn stanza_of(envelope: &Envelope) -> Option<Stanza> {
-    let relation = envelope.about.as_deref().map(Reference::relation);
-    let text = match (envelope.kind(), envelope.is_withdrawn) {
+    let relation = envelope.relates_to.as_deref().map(Reference::relation);
+    let text = match (envelope.kind(), envelope.is_redacted) {
         (Kind::Data | Kind::Notice | Kind::Unspecified, _) => return None,
         (_, true) => match relation {
             Some(Relation::Reaction | Relation::Edit | Relation::Deletion) => return None,
@@ -246,15 +246,15 @@ pub(crate) fn answer(question: &Element, to: &str, content: Option<Element>) -> 
 
 /// An empty stanza with the id of `stanza`, from the address that `stanza` was sent to.
 fn in_return(stanza: &Element, name: &'static str, kind: &str, to: &str) -> Element {
-    let mut answer = Element::new(ns::CLIENT, name)
+    let mut response = Element::new(ns::CLIENT, name)
         .with("type", kind)
         .with("to", to);
     for (known, given) in [("id", "id"), ("from", "to")] {
         if let Some(value) = stanza.attribute(given) {
-            answer = answer.with(known, value);
+            response = response.with(known, value);
         }
     }
-    answer
+    response
 }
 
 /// The condition for a topic that has other options than the client expects (XEP-0060, section 7.1.5).

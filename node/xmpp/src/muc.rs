@@ -6,7 +6,7 @@
 
 use roost_base::types::UserId;
 use roost_messaging::accounts::Identity;
-use roost_proto::accounts::{ChangeGroupRequest, CreateGroupRequest, Group, GroupPicture};
+use roost_proto::accounts::{ChangeGroupRequest, CreateGroupRequest, Group, GroupAvatar};
 use roost_proto::peer::PublishedItem;
 use roost_proto::v1::{Code, GroupMember, GroupNotice, GroupRole};
 use roost_state::shard::NAMES_MAX;
@@ -98,9 +98,9 @@ pub(crate) async fn answer(
         RoomQuestion::SetCard(card) => {
             let profile = profile(&card)?;
             ChangeGroupRequest {
-                picture: Some(GroupPicture {
-                    picture: profile.picture,
-                    picture_type: profile.picture_type,
+                avatar: Some(GroupAvatar {
+                    avatar: profile.avatar,
+                    avatar_type: profile.avatar_type,
                 }),
                 ..ChangeGroupRequest::default()
             }
@@ -337,7 +337,7 @@ fn about(group: &Group) -> Element {
         ("FORM_TYPE", "http://jabber.org/protocol/muc#roominfo"),
         ("muc#roominfo_occupants", &*members),
         // XEP-0486, section 3.
-        ("muc#roominfo_avatarhash", &*group.picture_id),
+        ("muc#roominfo_avatarhash", &*group.avatar_id),
         (NAME, &*group.name),
     ];
     Element::new(ns::DISCO_INFO, "query")

@@ -87,21 +87,21 @@ impl Ticks {
     }
 
     /// Waits until the message is delivered, or if it `is_delivered` until it is read, as far as the client wants to know.
-    pub(crate) fn follow(&mut self, message: Message, answer: &Answer, is_delivered: bool) {
+    pub(crate) fn follow(&mut self, message: Message, response: &Answer, is_delivered: bool) {
         let wants = message.wants_marker || message.wants_receipt && !is_delivered;
-        if let Some(accepted) = answer.accepted().filter(|_| wants) {
+        if let Some(accepted) = response.accepted().filter(|_| wants) {
             self.wait(
                 Open {
                     message,
                     accepted,
                     is_delivered,
                 },
-                answer.clone(),
+                response.clone(),
             );
         }
     }
 
-    fn wait(&mut self, open: Open, answer: Answer) {
+    fn wait(&mut self, open: Open, response: Answer) {
         if self.waiting.len() >= TICKS_MAX {
             return;
         }
@@ -110,7 +110,8 @@ impl Ticks {
         self.next_number += 1;
         self.open.insert(number, open);
         self.changed_at.get_or_insert_with(Instant::now);
-        let tick = async move { Waited::Tick(number, client.wait_status(&answer, awaited).await) };
+        let tick =
+            async move { Waited::Tick(number, client.wait_status(&response, awaited).await) };
         self.waiting.push(tick.boxed());
     }
 
@@ -122,7 +123,7 @@ impl Ticks {
         let client = Arc::clone(&self.client);
         let marking = async move {
             if let Err(error) = client.mark_read(from, up_to).await {
-                tracing::debug!(%error, "a read mark was refused");
+                tracing::debug!(%error, "a read mark was rejected");
             }
             Waited::Mark
         };
@@ -132,13 +133,13 @@ impl Ticks {
     /// The next tick. `None` if nothing is waited for. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Option<Tick> {
         loop {
-            let Waited::Tick(number, answer) = self.waiting.next().await? else {
+            let Waited::Tick(number, response) = self.waiting.next().await? else {
                 continue;
             };
-            let answer = match answer {
-                Ok(answer) => answer,
+            let response = match response {
+                Ok(response) => response,
                 // The server does not remember the message any more.
-                Err(Error::Refused(_)) => {
+                Err(Error::Rejected(_)) => {
                     self.close(number);
                     continue;
                 }
@@ -149,7 +150,7 @@ impl Ticks {
                 return Some(Tick {
                     awaited: awaited(&open),
                     message: open.message.clone(),
-                    answer,
+                    answer: response,
                     open,
                 });
             }
@@ -206,8 +207,8 @@ impl Ticks {
         self.is_noted |= !note.is_empty();
         let known: Vec<Open> = serde_json::from_str(note).unwrap_or_default();
         for open in known.into_iter().rev() {
-            let answer = Answer::from(open.accepted.clone());
-            self.wait(open, answer);
+            let response = Answer::from(open.accepted.clone());
+            self.wait(open, response);
         }
     }
 }

@@ -83,7 +83,7 @@ pub(crate) fn shown(
     earlier: Option<Earlier>,
     address: impl Fn(&str) -> String,
 ) -> Option<Element> {
-    let about = envelope.about.as_deref();
+    let about = envelope.relates_to.as_deref();
     let relation = about.map_or(Relation::Unspecified, Reference::relation);
     let text = || {
         let body = message.child(ns::CLIENT, "body");
@@ -176,7 +176,7 @@ mod tests {
             from: "bob".to_owned(),
             kind: Kind::Text.into(),
             body: text.into(),
-            about: Some(Box::new(reference(relation))),
+            relates_to: Some(Box::new(reference(relation))),
             ..Envelope::default()
         }
     }
@@ -192,7 +192,7 @@ mod tests {
         Envelope {
             kind: sent.kind.into(),
             body: sent.body.into(),
-            about: sent.about.map(Box::new),
+            relates_to: sent.about.map(Box::new),
             ..native(Reply, "")
         }
     }
@@ -233,7 +233,7 @@ mod tests {
             (&*retraction, Deletion, "", DELETED),
             (RETRACT, Deletion, "", DELETED),
         ] {
-            let about = of_app(sent, true).about.unwrap();
+            let about = of_app(sent, true).relates_to.unwrap();
             assert_eq!(about.relation(), relation);
             for (is_known, text) in [(true, known), (false, unknown)] {
                 let envelope = of_app(sent, is_known);
@@ -304,7 +304,7 @@ mod tests {
             assert_eq!(stanza(&data, None), None);
         }
         let withdrawn = |relation| Envelope {
-            is_withdrawn: true,
+            is_redacted: true,
             ..native(relation, "")
         };
         let text = content(&withdrawn(Relation::Unspecified), None);

@@ -93,7 +93,7 @@ pub(crate) async fn answer(
             let known = accounts.get_profile(by, by.user.as_str()).await;
             let known = known.map_err(failure)?;
             let profile = Profile {
-                for_contacts: known.for_contacts,
+                contacts_only: known.contacts_only,
                 is_unlisted: known.is_unlisted,
                 ..profile(&card)?
             };
@@ -123,7 +123,7 @@ pub(crate) async fn subscribe(
     let accounts = accounts(xmpp)?;
     let request = SubscribeRequest {
         user: user(xmpp, address)?.to_string(),
-        step: step.into(),
+        action: step.into(),
     };
     accounts.subscribe(by, request).await.map_err(failure)
 }
@@ -135,7 +135,7 @@ pub(crate) async fn open_questions(xmpp: &Xmpp, by: &Identity) -> Vec<Element> {
         Err(_) => return Vec::new(),
     };
     let contacts = contacts.unwrap_or_default().contacts.into_iter();
-    let asking = contacts.filter(|contact| contact.is_asked);
+    let asking = contacts.filter(|contact| contact.is_pending_in);
     asking
         .map(|contact| {
             let from = xmpp.address(&contact.user);
@@ -151,7 +151,7 @@ pub(crate) async fn open_questions(xmpp: &Xmpp, by: &Identity) -> Vec<Element> {
 /// What a client is told when an entry of the contact list has changed: the new entry (RFC 6121, section 2.1.6), and what the
 /// other person has said.
 pub(crate) fn changed(xmpp: &Xmpp, notice: ContactNotice, own: &str, full: &str) -> Vec<Element> {
-    let (step, contact) = (notice.step(), notice.contact.unwrap_or_default());
+    let (step, contact) = (notice.action(), notice.contact.unwrap_or_default());
     let address = xmpp.address(&contact.user);
     let item = if contact.is_listed {
         Some(item(xmpp, &contact))
@@ -209,7 +209,7 @@ fn contact_list(xmpp: &Xmpp, contacts: &[Contact], known: Option<&str>) -> Optio
 }
 
 fn item(xmpp: &Xmpp, contact: &Contact) -> Element {
-    let subscription = match (contact.sees, contact.is_seen) {
+    let subscription = match (contact.is_subscribed, contact.is_subscriber) {
         (true, true) => "both",
         (true, false) => "to",
         (false, true) => "from",
@@ -221,7 +221,7 @@ fn item(xmpp: &Xmpp, contact: &Contact) -> Element {
     if !contact.name.is_empty() {
         item = item.with("name", &*contact.name);
     }
-    if contact.asks {
+    if contact.is_pending_out {
         item = item.with("ask", "subscribe");
     }
     let groups = contact.groups.iter();

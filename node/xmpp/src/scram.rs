@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn other_first_messages_are_refused() {
+    fn other_first_messages_are_rejected() {
         let with_binding = "p=tls-exporter,,n=ann,r=abc";
         for text in [
             with_binding,

@@ -12,10 +12,10 @@ use crate::xml::Element;
 pub(crate) fn card(profile: &Profile) -> Element {
     let with = |name, text: String| Element::new(ns::CARD, name).saying(text);
     let name = (!profile.name.is_empty()).then(|| with("FN", profile.name.clone()));
-    let picture = (!profile.picture.is_empty()).then(|| {
+    let picture = (!profile.avatar.is_empty()).then(|| {
         Element::new(ns::CARD, "PHOTO")
-            .holding(with("TYPE", profile.picture_type.clone()))
-            .holding(with("BINVAL", STANDARD.encode(&profile.picture)))
+            .holding(with("TYPE", profile.avatar_type.clone()))
+            .holding(with("BINVAL", STANDARD.encode(&profile.avatar)))
     });
     Element::new(ns::CARD, "vCard")
         .holding_all(name)
@@ -37,12 +37,12 @@ pub(crate) fn profile(card: &Element) -> Result<Profile, Failure> {
     let kind = photo.and_then(|photo| text(photo, "TYPE"));
     Ok(Profile {
         name: names.next().unwrap_or_default(),
-        picture_type: if picture.is_empty() {
+        avatar_type: if picture.is_empty() {
             String::new()
         } else {
             kind.unwrap_or_else(|| "image/png".to_owned())
         },
-        picture: picture.into(),
+        avatar: picture.into(),
         ..Profile::default()
     })
 }
@@ -61,7 +61,7 @@ mod tests {
         let read = profile(&xml::parse(text, 1000).unwrap()).unwrap();
         assert_eq!(read.name, "Ann Example");
         assert_eq!(
-            (&read.picture[..], &*read.picture_type),
+            (&read.avatar[..], &*read.avatar_type),
             (&b"\x89PNG"[..], "image/png")
         );
         assert_eq!(profile(&card(&read)), Ok(read));

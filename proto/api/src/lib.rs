@@ -10,7 +10,7 @@ pub use roost::v1;
 impl v1::Reference {
     /// Whether the message edits or deletes the earlier one.
     #[must_use]
-    pub fn withdraws(&self) -> bool {
+    pub fn redacts(&self) -> bool {
         use v1::Relation::{Deletion, Edit};
         matches!(self.relation(), Edit | Deletion)
     }

@@ -1,4 +1,4 @@
-//! An [`Error`] in a gRPC status: the way in which unary calls are refused.
+//! An [`Error`] in a gRPC status: the way in which unary calls are rejected.
 //!
 //! gRPC has a field for details, the trailer `grpc-status-details-bin`. Its tools and libraries expect a
 //! `google.rpc.Status` there, which names the type of each detail.

@@ -125,7 +125,7 @@ impl Mirror {
             Some(Sent::Accepted) => Tick::Accepted,
             Some(Sent::Delivered) => Tick::Delivered,
             Some(Sent::Read) => Tick::Read,
-            Some(Sent::Refused { code }) => bail!("{id} was refused with code {code}"),
+            Some(Sent::Rejected { code }) => bail!("{id} was rejected with code {code}"),
             other => bail!("{id} became {other:?}"),
         };
         if let Some(place) = message.place.filter(|place| Some(*place) != placed) {

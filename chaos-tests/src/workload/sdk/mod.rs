@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep};
 use super::PATIENCE;
 use crate::history::History;
 use crate::recording_client::{Witness, drained};
-use crate::test_cluster::{Lab, Servers, device};
+use crate::test_cluster::{Servers, TestCluster, device};
 
 /// Pause between two turns, in each of which both users write one message.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -62,16 +62,16 @@ impl Sdk {
     /// Adds the users to the cluster.
     ///
     /// # Errors
-    /// When the cluster refuses, or has no certificate.
-    pub async fn add(lab: &Lab, seed: u64) -> Result<Self> {
+    /// When the cluster rejects, or has no certificate.
+    pub async fn add(cluster: &TestCluster, seed: u64) -> Result<Self> {
         let [user, friend] = Self::USERS;
-        let device = lab.add_device(user, "program").await?;
+        let device = cluster.add_device(user, "program").await?;
         Ok(Self {
-            history: lab.history.clone(),
-            servers: lab.servers(),
-            program: Program::new(lab, &device, friend)?,
+            history: cluster.history.clone(),
+            servers: cluster.servers(),
+            program: Program::new(cluster, &device, friend)?,
             device,
-            friend: lab.add_device(friend, "phone").await?,
+            friend: cluster.add_device(friend, "phone").await?,
             seed,
         })
     }
@@ -79,7 +79,7 @@ impl Sdk {
     /// Chats until `stop` is set, and waits for all ticks.
     ///
     /// # Errors
-    /// When a message is refused, the store forgets one, or the ticks do not come in time.
+    /// When a message is rejected, the store forgets one, or the ticks do not come in time.
     pub async fn play(&self, stop: watch::Receiver<bool>) -> Result<Tally> {
         let options = self.servers.options(&self.friend).watch();
         let friend = Witness::listen(&self.history, options, None)?;
@@ -186,8 +186,8 @@ impl Chat<'_> {
     async fn turn(&mut self, process: &mut Process) -> Result<()> {
         let (to, id) = (&self.sdk.device.user, format!("friend-{}", self.turns));
         let pending = self.friend.send(to, &id, text(self.turns), None).await?;
-        let answer = pending.handle.map(|answer| answer.map(News::Answer));
-        self.answers.push(answer.boxed_local());
+        let response = pending.handle.map(|response| response.map(News::Answer));
+        self.answers.push(response.boxed_local());
         self.turns += 1;
         let before = self.mirror.written;
         self.look(process, Some(text(before))).await?;
@@ -228,14 +228,14 @@ impl Chat<'_> {
     fn hear(&mut self, news: News) -> Result<()> {
         let friend = self.friend;
         match news {
-            News::Tick(answer) => friend.record_tick(&answer),
-            News::Answer(answer) => {
-                friend.record_answer(&answer);
-                if !answer.is_accepted() {
-                    bail!("{} was refused: {:?}", answer.id, answer.error);
+            News::Tick(response) => friend.record_tick(&response),
+            News::Answer(response) => {
+                friend.record_answer(&response);
+                if !response.is_accepted() {
+                    bail!("{} was rejected: {:?}", response.id, response.error);
                 }
                 self.answers.push(Box::pin(async move {
-                    let tick = friend.client().wait_status(&answer, Status::Delivered);
+                    let tick = friend.client().wait_status(&response, Status::Delivered);
                     tick.await.map(News::Tick)
                 }));
             }

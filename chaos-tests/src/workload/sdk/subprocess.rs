@@ -11,7 +11,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
 use crate::history::Place;
-use crate::test_cluster::{Lab, within};
+use crate::test_cluster::{TestCluster, within};
 use crate::workload::PATIENCE;
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../web/tests/chaos.mjs");
@@ -45,7 +45,7 @@ pub(super) enum Sent {
     Delivered,
     Read,
     Expired,
-    Refused { code: i32 },
+    Rejected { code: i32 },
 }
 
 /// What each process of the device starts with.
@@ -56,13 +56,17 @@ pub(super) struct Program {
 
 impl Program {
     /// The device of `credentials`, which has one chat.
-    pub(super) fn new(lab: &Lab, credentials: &Credentials, chat: &str) -> Result<Self> {
-        let Trust::File(certificate) = lab.trust() else {
+    pub(super) fn new(
+        cluster: &TestCluster,
+        credentials: &Credentials,
+        chat: &str,
+    ) -> Result<Self> {
+        let Trust::File(certificate) = cluster.trust() else {
             bail!("the nodes have no certificate");
         };
-        let nodes = lab.cluster.nodes().iter();
+        let nodes = cluster.local.nodes().iter();
         let nodes: Vec<String> = nodes.map(roost_local::Node::web_url).collect();
-        let path = lab.directory().join("sdk.log");
+        let path = cluster.directory().join("sdk.log");
         let settings =
             json!({ "path": path, "nodes": nodes, "credentials": credentials, "chat": chat });
         Ok(Self {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use roost_chaos_tests::recording_client::{Witness, drained};
-use roost_chaos_tests::test_cluster::{Lab, Setup};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster};
 use roost_local::{Config, Overrides};
 use rules::{NodeTrace, Ports};
 
@@ -63,7 +63,7 @@ async fn trace(env: &[(&str, &str)]) -> Result<rules::Seen> {
     let setup = Setup::nodes(3).shards(1).alone();
     let traces = tempfile::tempdir()?;
     let file = |k: u16| traces.path().join(format!("node-{k}.strace"));
-    let mut lab = Lab::prepare(setup, |config| {
+    let mut cluster = TestCluster::prepare(setup, |config| {
         (1..=3)
             .fold(config, |config: Config, k| {
                 let overrides = Overrides {
@@ -80,11 +80,11 @@ async fn trace(env: &[(&str, &str)]) -> Result<rules::Seen> {
             .ready_timeout(LIMIT)
             .toml("[raft]\nelection_ms = 1200\n")
     })?;
-    lab.cluster.start_all()?;
-    lab.cluster.wait_ready().await?;
-    let ids = messages_and_a_kill(&mut lab).await?;
-    let nodes: Vec<NodeTrace> = lab
-        .cluster
+    cluster.local.start_all()?;
+    cluster.local.wait_ready().await?;
+    let ids = messages_and_a_kill(&mut cluster).await?;
+    let nodes: Vec<NodeTrace> = cluster
+        .local
         .nodes()
         .iter()
         .map(|node| {
@@ -94,34 +94,39 @@ async fn trace(env: &[(&str, &str)]) -> Result<rules::Seen> {
                 peer: node.peer_address().port(),
             };
             let calls = syscalls::parse(&text);
-            Ok(NodeTrace::new(node.name(), ports, calls, &lab.key_log()))
+            Ok(NodeTrace::new(
+                node.name(),
+                ports,
+                calls,
+                &cluster.key_log(),
+            ))
         })
         .collect::<Result<_>>()?;
     let seen = rules::check(&nodes, &ids)?;
-    lab.pass().await?;
+    cluster.pass().await?;
     Ok(seen)
 }
 
-async fn messages_and_a_kill(lab: &mut Lab) -> Result<Vec<String>> {
-    let ann = lab.add_device(ANN, "phone").await?;
-    let bob = lab.add_device(BOB, "phone").await?;
-    let sender = Witness::connect(&lab.history, lab.anywhere(&ann))?;
+async fn messages_and_a_kill(cluster: &mut TestCluster) -> Result<Vec<String>> {
+    let ann = cluster.add_device(ANN, "phone").await?;
+    let bob = cluster.add_device(BOB, "phone").await?;
+    let sender = Witness::connect(&cluster.history, cluster.anywhere(&ann))?;
     let mut ids = Vec::new();
     for number in 0..MESSAGES {
         if number == MESSAGES / 2 {
-            let leader = lab.leader_of(BOB).await?;
-            lab.kill(leader).await?;
+            let leader = cluster.leader_of(BOB).await?;
+            cluster.kill(leader).await?;
         }
         let id = format!("traced-message-{number:04}");
         let pending = sender.send(BOB, &id, "traced", None).await?;
         sender.answer(pending, LIMIT).await?;
         ids.push(id);
     }
-    let listener = Witness::listen(&lab.history, lab.anywhere(&bob), None)?;
+    let listener = Witness::listen(&cluster.history, cluster.anywhere(&bob), None)?;
     listener.receive(MESSAGES, LIMIT).await?;
-    drained(&lab.history, &bob);
+    drained(&cluster.history, &bob);
     // strace writes the rest of its output when it ends.
-    lab.cluster.kill_all().await?;
+    cluster.local.kill_all().await?;
     Ok(ids)
 }
 

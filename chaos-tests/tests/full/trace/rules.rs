@@ -201,7 +201,7 @@ fn without_headers(data: &[u8], behind: usize) -> Vec<u8> {
 
 fn accepted(message: &[u8]) -> Option<String> {
     match ServerFrame::decode(message).ok()?.frame? {
-        ServerMessage::Answer(answer) if answer.status() == Status::Accepted => Some(answer.id),
+        ServerMessage::Send(response) if response.status() == Status::Accepted => Some(response.id),
         _ => None,
     }
 }
@@ -267,7 +267,7 @@ fn appends(node: &NodeTrace, asked: &Asked, entries: &[u8], ids: &[String]) -> R
 }
 
 /// Checks that a granted vote is in the log as it was requested, under the replica's id and the ordinal 1. A vote that is
-/// granted again need not be written again, and a refused vote is not written.
+/// granted again need not be written again, and a rejected vote is not written.
 fn votes(node: &NodeTrace, asked: &Asked, request: &[u8]) -> Result<usize> {
     ensure!(
         request.len() > VOTE_BYTES && asked.answer.len() > VOTE_BYTES,

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use roost_chaos_tests::test_cluster::{Lab, Setup};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster};
 use roost_client::Credentials;
 use roost_proto::accounts::{ChangeGroupRequest, CreateGroupRequest, DeleteAccountRequest};
 use roost_proto::v1::Code;
@@ -63,7 +63,7 @@ async fn flood(
 }
 
 /// Returns the entries and the bytes in the queues of these users.
-async fn queued(lab: &Lab, users: &[String]) -> Result<(u64, u64)> {
+async fn queued(cluster: &TestCluster, users: &[String]) -> Result<(u64, u64)> {
     let users: BTreeSet<_> = users.iter().collect();
     let mut sum = (0, 0);
     let add = |account: roost_proto::admin::Account| {
@@ -71,7 +71,7 @@ async fn queued(lab: &Lab, users: &[String]) -> Result<(u64, u64)> {
             sum = (sum.0 + account.queued_entries, sum.1 + account.queued_bytes);
         }
     };
-    lab.admin()?.list_accounts(add).await?;
+    cluster.admin()?.list_accounts(add).await?;
     Ok(sum)
 }
 
@@ -86,14 +86,17 @@ async fn no_request_writes_more_than_a_multiple_of_the_rates() -> Result<()> {
     let rates = format!(
         "[session]\nmessages_per_second = {MESSAGES_PER_SECOND}\nbytes_per_second = {BYTES_PER_SECOND}"
     );
-    let (lab, _phones) = start(Setup::nodes(1).shards(1).toml(rates)).await?;
+    let (cluster, _phones) = start(Setup::nodes(1).shards(1).toml(rates)).await?;
     // Returns what one kind of request writes, in percent of the allowed entries or bytes.
     let measure = async |(number, kind): (usize, RequestKind)| {
         let first = number * (VICTIMS as usize + 1);
-        let mut victims = people(&lab, first..first + VICTIMS as usize + 1).await?;
+        let mut victims = people(&cluster, first..first + VICTIMS as usize + 1).await?;
         let attacker = victims.remove(0);
         let victims: Vec<_> = victims.into_iter().map(|it| it.user).collect();
-        let (grpc, mut barrier) = (Grpc::connect(&lab).await?, Barrier::new(&lab).await?);
+        let (grpc, mut barrier) = (
+            Grpc::connect(&cluster).await?,
+            Barrier::new(&cluster).await?,
+        );
         let began = Instant::now();
         let mut generator = prepare(&grpc, &attacker, &victims).await?;
         let changes = flood(&grpc, &attacker, &mut generator, &kind).await?;
@@ -102,7 +105,7 @@ async fn no_request_writes_more_than_a_multiple_of_the_rates() -> Result<()> {
         let seconds = 10 + 1 + began.elapsed().as_secs() + 1;
         let entries_max = 11 * MESSAGES_PER_SECOND * seconds + changes + IN_FLIGHT * 2 * VICTIMS;
         let bytes_max = 2 * BYTES_PER_SECOND * seconds + IN_FLIGHT * VICTIMS * ENTRY_BYTES;
-        let (entries, bytes) = queued(&lab, &victims).await?;
+        let (entries, bytes) = queued(&cluster, &victims).await?;
         let percent = (100 * entries / entries_max).max(100 * bytes / bytes_max);
         anyhow::Ok((percent, kind.name().to_owned()))
     };
@@ -112,7 +115,7 @@ async fn no_request_writes_more_than_a_multiple_of_the_rates() -> Result<()> {
     println!("percent of the limit: {:?}", &percents[..5]);
     ensure!(percents[0].0 <= 100, "a flood exceeds the limit");
     ensure!(percents[0].0 >= 25, "no flood comes near the limit");
-    lab.forget().await
+    cluster.forget().await
 }
 
 /// Method: the attacker collects many groups at no cost, and then leaves them all at once. Whatever
@@ -123,11 +126,14 @@ async fn leaving_many_groups_stays_within_the_rate() -> Result<()> {
     const VICTIMS: u64 = 30;
     const MESSAGES_PER_SECOND: u64 = 2;
     let rates = format!("[session]\nmessages_per_second = {MESSAGES_PER_SECOND}");
-    let (lab, _phones) = start(Setup::nodes(1).shards(1).toml(rates)).await?;
-    let users = people(&lab, 0..VICTIMS as usize + 1).await?;
+    let (cluster, _phones) = start(Setup::nodes(1).shards(1).toml(rates)).await?;
+    let users = people(&cluster, 0..VICTIMS as usize + 1).await?;
     let members: Vec<_> = users.iter().map(|it| it.user.clone()).collect();
     let (attacker, victims) = (&users[0], &members[1..]);
-    let (grpc, mut barrier) = (Grpc::connect(&lab).await?, Barrier::new(&lab).await?);
+    let (grpc, mut barrier) = (
+        Grpc::connect(&cluster).await?,
+        Barrier::new(&cluster).await?,
+    );
     let groups: Vec<_> = (0..GROUPS).map(|it| format!("group.{it}")).collect();
     for group in &groups {
         let create = CreateGroupRequest {
@@ -138,7 +144,7 @@ async fn leaving_many_groups_stays_within_the_rate() -> Result<()> {
         grpc.expect(&barrier.owner, "CreateGroup", &create).await?;
     }
     barrier.wait().await?;
-    let (before, began) = (queued(&lab, victims).await?.0, Instant::now());
+    let (before, began) = (queued(&cluster, victims).await?.0, Instant::now());
 
     let leave = async |group: &String| {
         let leave = ChangeGroupRequest {
@@ -154,7 +160,7 @@ async fn leaving_many_groups_stays_within_the_rate() -> Result<()> {
         ensure!(may_retry, "{error:?}");
     }
     barrier.wait().await?;
-    let entries = queued(&lab, victims).await?.0 - before;
+    let entries = queued(&cluster, victims).await?.0 - before;
     let seconds = 10 + 1 + began.elapsed().as_secs() + 1;
     let entries_max = 11 * MESSAGES_PER_SECOND * seconds + 4 * 2 * VICTIMS;
     ensure!(
@@ -168,9 +174,9 @@ async fn leaving_many_groups_stays_within_the_rate() -> Result<()> {
     };
     grpc.expect(attacker, "DeleteAccount", &delete).await?;
     barrier.wait().await?;
-    let entries = queued(&lab, victims).await?.0 - before;
+    let entries = queued(&cluster, victims).await?.0 - before;
     ensure!(entries == GROUPS * VICTIMS, "{entries} entries in all");
-    lab.forget().await
+    cluster.forget().await
 }
 
 #[tokio::test]
@@ -181,13 +187,13 @@ async fn no_request_takes_more_than_a_fair_share_of_a_queue() -> Result<()> {
     let settings = format!(
         "[queue]\nentries_max = {ENTRIES_MAX}\n[session]\nmessages_per_second = 0\nbytes_per_second = 0"
     );
-    let (lab, _phones) = start(Setup::nodes(1).shards(1).toml(settings)).await?;
+    let (cluster, _phones) = start(Setup::nodes(1).shards(1).toml(settings)).await?;
     let kinds = RequestKind::all();
     let send = kinds.iter().find(|kind| kind.name() == "send");
     let attack = async |(number, kind)| {
-        let pair = people(&lab, 2 * number..2 * number + 2).await?;
+        let pair = people(&cluster, 2 * number..2 * number + 2).await?;
         let (attacker, victim) = (&pair[0], [pair[1].user.clone()]);
-        let grpc = Grpc::connect(&lab).await?;
+        let grpc = Grpc::connect(&cluster).await?;
         let mut generator = prepare(&grpc, attacker, &victim).await?;
         // Messages then take whatever the first flood has left of the attacker's share.
         for kind in [kind].into_iter().chain(send).chain(send) {
@@ -197,10 +203,10 @@ async fn no_request_takes_more_than_a_fair_share_of_a_queue() -> Result<()> {
     };
     let attacks = stream::iter(kinds.iter().enumerate()).map(attack);
     let victims: Vec<_> = attacks.buffered(8).try_collect().await?;
-    Barrier::new(&lab).await?.wait().await?;
+    Barrier::new(&cluster).await?.wait().await?;
     let mut excesses = Vec::new();
     for (kind, victim) in kinds.iter().zip(victims) {
-        let (entries, _) = queued(&lab, &victim).await?;
+        let (entries, _) = queued(&cluster, &victim).await?;
         ensure!(
             entries > ENTRIES_MAX / 4,
             "the flood is too weak: {entries}"
@@ -210,5 +216,5 @@ async fn no_request_takes_more_than_a_fair_share_of_a_queue() -> Result<()> {
         }
     }
     ensure!(excesses.is_empty(), "{excesses:#?}");
-    lab.forget().await
+    cluster.forget().await
 }

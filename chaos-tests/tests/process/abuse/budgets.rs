@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
-use roost_chaos_tests::test_cluster::{Lab, Setup};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster};
 use roost_chaos_tests::xmpp::XmppClient;
 use roost_proto::accounts::{ListDevicesRequest, RequestPinRequest};
 use roost_proto::v1::Ping;
@@ -44,8 +44,8 @@ pub(super) async fn request_pin(
 async fn only_sms_that_are_sent_count() -> Result<()> {
     const PER_DAY: usize = 50;
     let setup = Setup::nodes(1).toml(format!("[sms]\nper_day_max = {PER_DAY}"));
-    let (lab, _phones) = start(setup).await?;
-    let grpc = Grpc::connect(&lab).await?;
+    let (cluster, _phones) = start(setup).await?;
+    let grpc = Grpc::connect(&cluster).await?;
     let numbers = vec![phone(0), phone(1)];
     let mut generator = Generator::new(numbers, vec!["group.none".to_owned()])?;
     let mut granted = std::collections::BTreeSet::new();
@@ -69,7 +69,7 @@ async fn only_sms_that_are_sent_count() -> Result<()> {
         sent > 0 && sent + others == PER_DAY,
         "{sent} SMS, then {others} of {PER_DAY}"
     );
-    lab.forget().await
+    cluster.forget().await
 }
 
 #[tokio::test]
@@ -84,8 +84,8 @@ async fn no_form_of_address_gets_more_than_its_share_of_the_sms() -> Result<()> 
         |n| format!("2001:0:{n:x}:{n:x}:0:{n:x}:3fff:fdfb"),
         |_| "64:ff9b::c000:205".to_owned(),
     ];
-    let (lab, _phones) = start(Setup::nodes(1).toml(BEHIND_PROXY)).await?;
-    let (proxy, mut numbers) = (Grpc::connect(&lab).await?, 0..);
+    let (cluster, _phones) = start(Setup::nodes(1).toml(BEHIND_PROXY)).await?;
+    let (proxy, mut numbers) = (Grpc::connect(&cluster).await?, 0..);
     for source in sources {
         let mut granted = 0;
         for (n, number) in (0..2 * SHARE).zip(&mut numbers) {
@@ -94,7 +94,7 @@ async fn no_form_of_address_gets_more_than_its_share_of_the_sms() -> Result<()> 
         }
         ensure!(granted == SHARE, "{}: {granted} SMS", source(1));
     }
-    lab.forget().await
+    cluster.forget().await
 }
 
 /// Method: one user logs in on more connections than the port has room for, with and without a
@@ -109,11 +109,11 @@ async fn one_user_cannot_occupy_a_port() -> Result<()> {
         maximum: files,
     };
     rustix::process::setrlimit(rustix::process::Resource::Nofile, files)?;
-    let (lab, _phones) = start(Setup::nodes(1).toml("[session]\nsessions_max = 20")).await?;
-    let users = people(&lab, 0..4).await?;
+    let (cluster, _phones) = start(Setup::nodes(1).toml("[session]\nsessions_max = 20")).await?;
+    let users = people(&cluster, 0..4).await?;
     let attacker = &users[0];
     let occupy = async |_| {
-        let grpc = Grpc::connect(&lab).await?;
+        let grpc = Grpc::connect(&cluster).await?;
         grpc.expect(attacker, "ListDevices", &ListDevicesRequest {})
             .await?;
         anyhow::Ok((grpc.session(hello(attacker, false)).await, grpc))
@@ -122,10 +122,10 @@ async fn one_user_cannot_occupy_a_port() -> Result<()> {
     let mut held: Vec<_> = held.buffer_unordered(50).collect().await;
     ensure!(held.iter().flatten().count() > 1_024, "too few connections");
     for other in &users[1..] {
-        let grpc = Grpc::connect(&lab).await?;
+        let grpc = Grpc::connect(&cluster).await?;
         held.push(Ok((Ok(grpc.session(hello(other, true)).await?), grpc)));
     }
-    lab.forget().await
+    cluster.forget().await
 }
 
 /// Returns the paths of the links for uploading and downloading a new file (XEP-0363).
@@ -140,8 +140,8 @@ pub(super) async fn links(owner: &mut XmppClient, bytes: usize) -> Result<(Strin
     paths.next().zip(paths.next()).context(slot.clone())
 }
 
-pub(super) async fn upload(lab: &Lab, path: &str, bytes: usize) -> Result<()> {
-    let grpc = Grpc::connect(lab).await?;
+pub(super) async fn upload(cluster: &TestCluster, path: &str, bytes: usize) -> Result<()> {
+    let grpc = Grpc::connect(cluster).await?;
     let response = grpc.http("PUT", path, vec![0; bytes].into()).await?;
     ensure!(response.status().is_success(), "{response:?}");
     Ok(())
@@ -152,12 +152,12 @@ pub(super) async fn upload(lab: &Lab, path: &str, bytes: usize) -> Result<()> {
 async fn one_network_gets_few_transfers_however_many_links_it_has() -> Result<()> {
     const SHARE: usize = 64;
     const FILE_BYTES: usize = 2 << 20;
-    let (lab, _phones) = start(Setup::nodes(1).toml(BEHIND_PROXY)).await?;
+    let (cluster, _phones) = start(Setup::nodes(1).toml(BEHIND_PROXY)).await?;
     let mut started = Vec::new();
-    for owner in people(&lab, 0..3).await? {
-        let (put, get) = links(&mut log_in_xmpp(&lab, &owner).await?, FILE_BYTES).await?;
-        upload(&lab, &put, FILE_BYTES).await?;
-        let stream = super::wire::connect(&lab, lab.cluster.node(1).client_address()).await?;
+    for owner in people(&cluster, 0..3).await? {
+        let (put, get) = links(&mut log_in_xmpp(&cluster, &owner).await?, FILE_BYTES).await?;
+        upload(&cluster, &put, FILE_BYTES).await?;
+        let stream = super::wire::connect(&cluster, cluster.local.node(1).client_address()).await?;
         let attacker = Grpc::over(stream, 1).await?.forwarding("192.0.2.1");
         for _ in 0..SHARE / 2 {
             started.push(attacker.http("GET", &get, Bytes::new()).await?);
@@ -165,7 +165,7 @@ async fn one_network_gets_few_transfers_however_many_links_it_has() -> Result<()
     }
     started.retain(|response| response.status().is_success());
     ensure!(started.len() == SHARE, "{} downloads", started.len());
-    lab.forget().await
+    cluster.forget().await
 }
 
 /// Method: if the rate were shared between transfers, the largest upload would end last.
@@ -174,23 +174,23 @@ async fn the_upload_rate_is_shared_between_users() -> Result<()> {
     const UPLOADS: usize = 16;
     const FILE_BYTES: usize = 512 << 10;
     let setup = Setup::nodes(1).toml("[media]\nupload_bytes_per_second = 2000000");
-    let (lab, _phones) = start(setup).await?;
-    let users = people(&lab, 0..2).await?;
-    let mut attacker = log_in_xmpp(&lab, &users[0]).await?;
+    let (cluster, _phones) = start(setup).await?;
+    let users = people(&cluster, 0..2).await?;
+    let mut attacker = log_in_xmpp(&cluster, &users[0]).await?;
     let mut paths = Vec::new();
     for _ in 0..UPLOADS {
         paths.push((links(&mut attacker, FILE_BYTES).await?.0, FILE_BYTES));
     }
-    let mut victim = log_in_xmpp(&lab, &users[1]).await?;
+    let mut victim = log_in_xmpp(&cluster, &users[1]).await?;
     paths.push((links(&mut victim, 2 * FILE_BYTES).await?.0, 2 * FILE_BYTES));
     let completed = Cell::new(0);
     let uploads = paths.iter().map(async |(path, bytes)| {
-        upload(&lab, path, *bytes).await?;
+        upload(&cluster, path, *bytes).await?;
         anyhow::Ok(completed.replace(completed.get() + 1))
     });
     let ranks = try_join_all(uploads).await?;
     ensure!(ranks[UPLOADS] < UPLOADS / 4, "{ranks:?}");
-    lab.forget().await
+    cluster.forget().await
 }
 
 /// Method: two nodes have nothing to do, and at the third a service opens 1,000 sessions.
@@ -198,17 +198,17 @@ async fn the_upload_rate_is_shared_between_users() -> Result<()> {
 async fn the_sessions_of_one_user_make_a_node_send_nobody_away() -> Result<()> {
     /// Balancing starts after 5 s, and looks at the last 4 s.
     const BALANCING_MS: u64 = 12_000;
-    let lab = Lab::start(Setup::nodes(3)).await?;
+    let cluster = TestCluster::start(Setup::nodes(3)).await?;
     let (grpc, bot) = (
-        Grpc::connect(&lab).await?,
-        lab.add_device("bot", "program").await?,
+        Grpc::connect(&cluster).await?,
+        cluster.add_device("bot", "program").await?,
     );
     let mut bystanders = Vec::new();
-    for person in people(&lab, 0..20).await? {
+    for person in people(&cluster, 0..20).await? {
         bystanders.push(grpc.session(hello(&person, false)).await?);
     }
     let sessions = stream::iter(0..1_000).map(async |_| {
-        let grpc = Grpc::connect(&lab).await?;
+        let grpc = Grpc::connect(&cluster).await?;
         grpc.session(hello(&bot, false)).await
     });
     let _sessions: Vec<_> = sessions.buffered(10).try_collect().await?;
@@ -218,5 +218,5 @@ async fn the_sessions_of_one_user_make_a_node_send_nobody_away() -> Result<()> {
         let frame = session.expect().await?;
         ensure!(matches!(frame, Out::Pong(_)), "{frame:?}");
     }
-    lab.forget().await
+    cluster.forget().await
 }

@@ -15,50 +15,50 @@ use super::{accounts, hello, people, phone, start};
 
 #[tokio::test]
 async fn a_gateway_reconnects_100_sessions_on_one_connection() -> Result<()> {
-    let (lab, _phones) = start(Setup::nodes(1)).await?;
-    let users = people(&lab, 0..100).await?;
+    let (cluster, _phones) = start(Setup::nodes(1)).await?;
+    let users = people(&cluster, 0..100).await?;
     // The node finds all requests at once.
-    lab.cluster.node(1).pause()?;
-    let grpc = Grpc::connect(&lab).await?;
+    cluster.local.node(1).pause()?;
+    let grpc = Grpc::connect(&cluster).await?;
     let mut sessions = Vec::new();
     for user in &users {
         let hello = frame(In::Hello(hello(user, true)));
         sessions.push(grpc.start_session(&hello).await?);
     }
-    lab.cluster.node(1).resume()?;
+    cluster.local.node(1).resume()?;
     for first in try_join_all(sessions.iter_mut().map(|it| it.expect())).await? {
         ensure!(matches!(first, Out::Welcome(_)), "{first:?}");
     }
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Method: the calls have no retries, so none of them had to wait.
 #[tokio::test]
 async fn five_hundred_people_open_one_invitation_link() -> Result<()> {
-    let (lab, _phones) = start(Setup::nodes(1)).await?;
-    let users = people(&lab, 0..501).await?;
-    let owner = accounts(&lab)?.login(&users[0])?;
+    let (cluster, _phones) = start(Setup::nodes(1)).await?;
+    let users = people(&cluster, 0..501).await?;
+    let owner = accounts(&cluster)?.login(&users[0])?;
     let group = owner.create_group("Festival", Vec::new()).await?.group;
     let join = roost_proto::accounts::JoinGroupRequest {
         code: owner.create_group_invite(&group).await?,
         group: group.clone(),
     };
     let joins = stream::iter(&users[1..]).map(async |user| {
-        let grpc = Grpc::connect(&lab).await?;
+        let grpc = Grpc::connect(&cluster).await?;
         grpc.expect(user, "JoinGroup", &join).await
     });
     let _: Vec<_> = joins.buffer_unordered(50).try_collect().await?;
     ensure!(owner.group(&group).await?.members.len() == users.len());
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Method: the address book takes the whole lookup budget. The later groups exceed the teacher's
 /// rate, so the client library has to wait.
 #[tokio::test]
 async fn a_teacher_creates_several_groups_from_the_same_500_contacts() -> Result<()> {
-    let (lab, _phones) = start(Setup::nodes(1)).await?;
-    let users = people(&lab, 0..501).await?;
-    let teacher = accounts(&lab)?.login(&users[500])?;
+    let (cluster, _phones) = start(Setup::nodes(1)).await?;
+    let users = people(&cluster, 0..501).await?;
+    let teacher = accounts(&cluster)?.login(&users[500])?;
     let mut found = Vec::new();
     for numbers in [0..500, 1_000..1_800, 2_000..2_800] {
         found.extend(teacher.find_contacts(numbers.map(phone).collect()).await?);
@@ -68,15 +68,15 @@ async fn a_teacher_creates_several_groups_from_the_same_500_contacts() -> Result
     for _ in 0..5 {
         teacher.create_group("School", members.clone()).await?;
     }
-    lab.pass().await
+    cluster.pass().await
 }
 
 /// Method: 20 people at a time, without retries. Every tenth needs a second SMS.
 #[tokio::test]
 async fn an_office_of_300_signs_up_from_one_address() -> Result<()> {
-    let (lab, phones) = start(Setup::nodes(1).toml(BEHIND_PROXY)).await?;
+    let (cluster, phones) = start(Setup::nodes(1).toml(BEHIND_PROXY)).await?;
     let sign_up = async |number| {
-        let office = Grpc::connect(&lab).await?.forwarding("192.0.2.1");
+        let office = Grpc::connect(&cluster).await?.forwarding("192.0.2.1");
         let rejected = |error| anyhow!("person {number}: {error:?}");
         if number % 10 == 0 {
             let mistyped = request_pin(&office, 1_000 + number).await?;
@@ -101,5 +101,5 @@ async fn an_office_of_300_signs_up_from_one_address() -> Result<()> {
         signed_up = all.try_collect::<Vec<_>>() => drop(signed_up?),
         () = phones.receive() => {}
     }
-    lab.pass().await
+    cluster.pass().await
 }

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
-use roost_chaos_tests::test_cluster::{Lab, Setup};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster};
 use roost_chaos_tests::xmpp::HEADER;
 use roost_client::Credentials;
 use roost_proto::accounts::{GetProfilesRequest, ListDevicesRequest, Profile};
@@ -86,16 +86,16 @@ struct User {
 }
 
 async fn add_device(
-    lab: &Lab,
+    cluster: &TestCluster,
     transport: Transport,
     phone: &Credentials,
     n: usize,
 ) -> Result<User> {
     let (name, mut password) = (format!("device-{n}"), String::new());
     let device = match transport {
-        Transport::Grpc | Transport::WebSocket => lab.add_device(&phone.user, &name).await?,
+        Transport::Grpc | Transport::WebSocket => cluster.add_device(&phone.user, &name).await?,
         Transport::Xmpp | Transport::XmppWebSocket => {
-            let account = accounts(lab)?.login(phone)?;
+            let account = accounts(cluster)?.login(phone)?;
             password = account.add_password_device(&name).await?.password;
             phone.clone()
         }
@@ -103,9 +103,9 @@ async fn add_device(
     Ok(User { device, password })
 }
 
-async fn users(lab: &Lab, transport: Transport, count: usize) -> Result<Vec<User>> {
-    let phones = people(lab, 0..count).await?;
-    let users = stream::iter(&phones).map(|phone| add_device(lab, transport, phone, 0));
+async fn users(cluster: &TestCluster, transport: Transport, count: usize) -> Result<Vec<User>> {
+    let phones = people(cluster, 0..count).await?;
+    let users = stream::iter(&phones).map(|phone| add_device(cluster, transport, phone, 0));
     users.buffered(32).try_collect().await
 }
 
@@ -120,16 +120,16 @@ impl Transport {
     }
 
     /// Opens a connection other than gRPC, with a session if there is a user.
-    async fn open(self, lab: &Lab, user: Option<&User>) -> Result<Box<dyn Duplex>> {
+    async fn open(self, cluster: &TestCluster, user: Option<&User>) -> Result<Box<dyn Duplex>> {
         let (mut stream, header) = match self {
             Self::Grpc => bail!("gRPC has its own client"),
-            Self::WebSocket => (wire::websocket(lab, "/session").await?, ""),
+            Self::WebSocket => (wire::websocket(cluster, "/session").await?, ""),
             Self::Xmpp => (
-                wire::connect(lab, lab.cluster.node(1).xmpps_address()).await?,
+                wire::connect(cluster, cluster.local.node(1).xmpps_address()).await?,
                 HEADER,
             ),
             Self::XmppWebSocket => (
-                wire::websocket(lab, "/xmpp-websocket").await?,
+                wire::websocket(cluster, "/xmpp-websocket").await?,
                 "<open xmlns='urn:ietf:params:xml:ns:xmpp-framing' to='localhost' version='1.0'/>",
             ),
         };
@@ -141,7 +141,7 @@ impl Transport {
             (_, None) => {}
             (Self::WebSocket, Some(user)) => {
                 let hello = frame(In::Hello(hello(&user.device, true)));
-                steps.push((hello.encode_to_vec(), lab.cluster.node(1).name()));
+                steps.push((hello.encode_to_vec(), cluster.local.node(1).name()));
             }
             (_, Some(User { device, password })) => {
                 let login = STANDARD.encode(format!("\0{}\0{password}", device.user));
@@ -162,13 +162,13 @@ impl Transport {
     }
 
     /// Opens a session that receives its queue, and then stops reading.
-    async fn session(self, lab: &Lab, user: &User) -> Result<Held> {
+    async fn session(self, cluster: &TestCluster, user: &User) -> Result<Held> {
         if self == Self::Grpc {
-            let stream = wire::connect(lab, lab.cluster.node(1).client_address()).await?;
+            let stream = wire::connect(cluster, cluster.local.node(1).client_address()).await?;
             let grpc = Grpc::over(stream, 1 << 10).await?;
             return Ok(Box::new(grpc.session(hello(&user.device, true)).await?));
         }
-        let mut stream = self.open(lab, Some(user)).await?;
+        let mut stream = self.open(cluster, Some(user)).await?;
         if self != Self::WebSocket {
             let presence = self.wrap(b"<presence xmlns='jabber:client'/>");
             exchange(&mut stream, &presence, b"<").await?;
@@ -252,21 +252,24 @@ async fn flood(mut stream: Box<dyn Duplex>, prefix: &[u8], repeated: &[u8]) -> H
 
 /// Measures the growth of a node's peak memory.
 struct Probe {
-    lab: Lab,
+    cluster: TestCluster,
     before_kib: u64,
 }
 
 impl Probe {
     async fn start() -> Result<Self> {
-        let (lab, _) = start(Setup::nodes(1).shards(1).tls()).await?;
-        Ok(Self { lab, before_kib: 0 })
+        let (cluster, _) = start(Setup::nodes(1).shards(1).tls()).await?;
+        Ok(Self {
+            cluster,
+            before_kib: 0,
+        })
     }
 
     fn reset(&mut self) -> Result<()> {
-        let pid = self.lab.cluster.node(1).pid().context("no process")?;
+        let pid = self.cluster.local.node(1).pid().context("no process")?;
         // Sets the peak to the current size (proc_pid_clear_refs(5)).
         fs::write(format!("/proc/{pid}/clear_refs"), "5")?;
-        self.before_kib = self.lab.memory_kib(1)?;
+        self.before_kib = self.cluster.memory_kib(1)?;
         Ok(())
     }
 
@@ -276,14 +279,14 @@ impl Probe {
         let mut peak_kib = 0;
         for _ in 0..100 {
             tokio::time::sleep(Duration::from_millis(100)).await;
-            let before = std::mem::replace(&mut peak_kib, self.lab.highest_memory_kib(1)?);
+            let before = std::mem::replace(&mut peak_kib, self.cluster.highest_memory_kib(1)?);
             if before == peak_kib {
                 break;
             }
         }
         let each_kib = peak_kib.saturating_sub(self.before_kib) / held.len() as u64;
         println!("{case}: {each_kib} KiB per connection");
-        self.lab.forget().await?;
+        self.cluster.forget().await?;
         Ok((each_kib > kib_max).then(|| format!("{case}: {each_kib} of {kib_max} KiB")))
     }
 }
@@ -305,14 +308,14 @@ async fn an_idle_session_takes_no_more_than_the_limit_of_sessions_assumes() -> R
     let mut excesses = Vec::new();
     for transport in TRANSPORTS {
         let mut probe = Probe::start().await?;
-        let users = users(&probe.lab, transport, WARM_UP + SESSIONS).await?;
-        let connect = async |lab: &Lab, users: &[User]| -> Result<Vec<Held>> {
-            let sessions = stream::iter(users).map(|user| transport.session(lab, user));
+        let users = users(&probe.cluster, transport, WARM_UP + SESSIONS).await?;
+        let connect = async |cluster: &TestCluster, users: &[User]| -> Result<Vec<Held>> {
+            let sessions = stream::iter(users).map(|user| transport.session(cluster, user));
             sessions.buffered(10).try_collect().await
         };
-        let _warm = connect(&probe.lab, &users[..WARM_UP]).await?;
+        let _warm = connect(&probe.cluster, &users[..WARM_UP]).await?;
         probe.reset()?;
-        let held = connect(&probe.lab, &users[WARM_UP..]).await?;
+        let held = connect(&probe.cluster, &users[WARM_UP..]).await?;
         let case = format!("{transport:?}");
         excesses.extend(probe.check(&case, held, assumed_session_kib()?).await?);
     }
@@ -329,15 +332,17 @@ async fn unread_messages_take_bounded_memory_on_every_transport() -> Result<()> 
         for (accounts, devices, kib_max) in [(2, 1, USER_KIB_MAX), (1, 30, FURTHER_DEVICE_KIB_MAX)]
         {
             let mut probe = Probe::start().await?;
-            let (lab, mut users) = (&probe.lab, Vec::new());
-            for pair in people(lab, 0..2 * accounts).await?.chunks(2) {
+            let (cluster, mut users) = (&probe.cluster, Vec::new());
+            for pair in people(cluster, 0..2 * accounts).await?.chunks(2) {
                 for number in 0..devices {
-                    users.push(add_device(lab, transport, &pair[0], number).await?);
+                    users.push(add_device(cluster, transport, &pair[0], number).await?);
                 }
-                send_texts(lab, &pair[1], &pair[0].user, 80, &[b'"'; 65_000]).await?;
+                send_texts(cluster, &pair[1], &pair[0].user, 80, &[b'"'; 65_000]).await?;
             }
             probe.reset()?;
-            let sessions = users.iter().map(|user| transport.session(&probe.lab, user));
+            let sessions = users
+                .iter()
+                .map(|user| transport.session(&probe.cluster, user));
             let held = try_join_all(sessions).await?;
             let case = format!("{transport:?}, {devices} devices");
             excesses.extend(probe.check(&case, held, kib_max).await?);
@@ -354,10 +359,12 @@ async fn floods_and_endless_requests_take_bounded_memory_on_every_transport() ->
         for (name, prefix, repeated) in transport.floods() {
             for (logs_in, kib_max) in [(false, STRANGER_KIB_MAX), (true, USER_KIB_MAX)] {
                 let mut probe = Probe::start().await?;
-                let users = users(&probe.lab, *transport, CONNECTIONS).await?;
+                let users = users(&probe.cluster, *transport, CONNECTIONS).await?;
                 probe.reset()?;
                 let floods = users.iter().map(async |user| {
-                    let stream = transport.open(&probe.lab, logs_in.then_some(user)).await?;
+                    let stream = transport
+                        .open(&probe.cluster, logs_in.then_some(user))
+                        .await?;
                     anyhow::Ok(flood(stream, &prefix, &repeated).await)
                 });
                 let held = try_join_all(floods).await?;
@@ -420,8 +427,8 @@ impl Streams {
         all
     }
 
-    async fn run(&self, lab: &Lab, device: Option<&Credentials>) -> Result<Held> {
-        let stream = wire::connect(lab, lab.cluster.node(1).client_address()).await?;
+    async fn run(&self, cluster: &TestCluster, device: Option<&Credentials>) -> Result<Held> {
+        let stream = wire::connect(cluster, cluster.local.node(1).client_address()).await?;
         // A window of one byte makes the node produce each response, and keeps it from sending it.
         let grpc = Grpc::over(stream, 1).await?;
         if let Some(device) = device {
@@ -472,18 +479,18 @@ async fn open_and_unread_calls_take_bounded_memory_for_every_method() -> Result<
         };
         for (logs_in, kib_max) in [(false, STRANGER_KIB_MAX), (true, user_kib_max)] {
             let mut probe = Probe::start().await?;
-            let devices = people(&probe.lab, 0..PICTURES).await?;
+            let devices = people(&probe.cluster, 0..PICTURES).await?;
             let profile = Profile {
-                picture: vec![7; 64 << 10].into(),
+                avatar: vec![7; 64 << 10].into(),
                 ..Profile::default()
             };
-            let grpc = Grpc::connect(&probe.lab).await?;
+            let grpc = Grpc::connect(&probe.cluster).await?;
             for device in &devices {
                 grpc.expect(device, "SetProfile", &profile).await?;
             }
             probe.reset()?;
             let runs = devices.iter().take(CONNECTIONS);
-            let runs = runs.map(|device| streams.run(&probe.lab, logs_in.then_some(device)));
+            let runs = runs.map(|device| streams.run(&probe.cluster, logs_in.then_some(device)));
             let held = try_join_all(runs).await?;
             let case = format!("{name}, login {logs_in}");
             excesses.extend(probe.check(&case, held, kib_max).await?);
@@ -501,8 +508,8 @@ async fn incomplete_frames_in_many_sessions_take_bounded_memory() -> Result<()> 
     let mut excesses = Vec::new();
     for frame_bytes in [190_000, 1_000_000] {
         let mut probe = Probe::start().await?;
-        let device = people(&probe.lab, 0..1).await?.remove(0);
-        let grpc = Grpc::connect(&probe.lab).await?;
+        let device = people(&probe.cluster, 0..1).await?.remove(0);
+        let grpc = Grpc::connect(&probe.cluster).await?;
         let incomplete = framed(&vec![0; frame_bytes]).slice(..frame_bytes);
         probe.reset()?;
         let mut held: Vec<Held> = Vec::new();
@@ -522,13 +529,16 @@ async fn incomplete_frames_in_many_sessions_take_bounded_memory() -> Result<()> 
 async fn many_unread_downloads_take_bounded_memory() -> Result<()> {
     const DOWNLOADS: usize = 60;
     const FILE_BYTES: usize = 4 << 20;
-    let (lab, _phones) = start(Setup::nodes(1).shards(1)).await?;
-    let mut probe = Probe { lab, before_kib: 0 };
-    let lab = &probe.lab;
-    let mut owner = log_in_xmpp(lab, &people(lab, 0..1).await?[0]).await?;
+    let (cluster, _phones) = start(Setup::nodes(1).shards(1)).await?;
+    let mut probe = Probe {
+        cluster,
+        before_kib: 0,
+    };
+    let cluster = &probe.cluster;
+    let mut owner = log_in_xmpp(cluster, &people(cluster, 0..1).await?[0]).await?;
     let (put, get) = links(&mut owner, FILE_BYTES).await?;
-    upload(lab, &put, FILE_BYTES).await?;
-    let stream = wire::connect(lab, lab.cluster.node(1).client_address()).await?;
+    upload(cluster, &put, FILE_BYTES).await?;
+    let stream = wire::connect(cluster, cluster.local.node(1).client_address()).await?;
     let grpc = Grpc::over(stream, 1).await?;
     probe.reset()?;
     let mut held: Vec<Held> = Vec::new();
@@ -559,7 +569,7 @@ async fn an_endless_greeting_takes_bounded_memory_on_every_listener() -> Result<
         ),
     ];
     let mut probe = Probe::start().await?;
-    let settings = fs::read_to_string(probe.lab.cluster.node(1).config_file())?;
+    let settings = fs::read_to_string(probe.cluster.local.node(1).config_file())?;
     let (_, listen) = settings.split_once("[listen]").context("no listeners")?;
     let lines = listen.lines().take_while(|line| !line.starts_with('['));
     let ports = lines.filter_map(|line| line.split('"').nth(1)?.parse().ok());
@@ -574,7 +584,7 @@ async fn an_endless_greeting_takes_bounded_memory_on_every_listener() -> Result<
             repeated,
         ));
         // Not every port has TLS, or accepts this client.
-        if let Ok(Ok(stream)) = timeout(BLOCKED_AFTER, wire::connect(&probe.lab, port)).await {
+        if let Ok(Ok(stream)) = timeout(BLOCKED_AFTER, wire::connect(&probe.cluster, port)).await {
             floods.push(flood(stream, prefix, repeated));
         }
     }

@@ -17,7 +17,7 @@ use std::time::SystemTime;
 use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use roost_chaos_tests::sms_inbox::Phones;
-use roost_chaos_tests::test_cluster::{Lab, Setup};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster};
 use roost_chaos_tests::xmpp::{Account, XmppClient, attribute};
 use roost_client::{Accounts, Credentials};
 use roost_proto::accounts::{ChangeGroupRequest, CreateGroupRequest};
@@ -26,14 +26,14 @@ use roost_proto::v1::{self, Attach, Hello, client_frame};
 use wire::{Grpc, Session};
 
 /// Starts one node that can send SMS. Unlike in other tests, its message rates are in force.
-async fn start(setup: Setup) -> Result<(Lab, Phones)> {
+async fn start(setup: Setup) -> Result<(TestCluster, Phones)> {
     let mut phones = Phones::start().await?;
-    let mut lab = Lab::prepare(setup, |config| phones.adapt(config))?;
-    let env = &mut lab.cluster.node_mut(1).overrides_mut().env;
+    let mut cluster = TestCluster::prepare(setup, |config| phones.adapt(config))?;
+    let env = &mut cluster.local.node_mut(1).overrides_mut().env;
     env.retain(|name, _| !name.to_string_lossy().ends_with("_PER_SECOND"));
-    lab.cluster.start_all()?;
-    lab.cluster.wait_ready().await?;
-    Ok((lab, phones))
+    cluster.local.start_all()?;
+    cluster.local.wait_ready().await?;
+    Ok((cluster, phones))
 }
 
 /// Returns a valid phone number.
@@ -42,8 +42,11 @@ fn phone(number: usize) -> String {
 }
 
 /// Creates an account for each of these numbers.
-async fn people(lab: &Lab, numbers: std::ops::Range<usize>) -> Result<Vec<Credentials>> {
-    let add = async |number| lab.add_device(&phone(number), "phone").await;
+async fn people(
+    cluster: &TestCluster,
+    numbers: std::ops::Range<usize>,
+) -> Result<Vec<Credentials>> {
+    let add = async |number| cluster.add_device(&phone(number), "phone").await;
     stream::iter(numbers)
         .map(add)
         .buffered(16)
@@ -52,9 +55,9 @@ async fn people(lab: &Lab, numbers: std::ops::Range<usize>) -> Result<Vec<Creden
 }
 
 /// Returns the client library's entry point for calls to the first node.
-fn accounts(lab: &Lab) -> Result<Accounts> {
-    let server = lab.cluster.node(1).client_url();
-    Ok(Accounts::new(vec![server])?.trust(lab.trust()))
+fn accounts(cluster: &TestCluster) -> Result<Accounts> {
+    let server = cluster.local.node(1).client_url();
+    Ok(Accounts::new(vec![server])?.trust(cluster.trust()))
 }
 
 fn hello(device: &Credentials, attach: bool) -> Hello {
@@ -72,7 +75,7 @@ fn text(to: String, position: u64, body: Vec<u8>) -> Result<v1::ClientFrame> {
     Ok(wire::frame(client_frame::Frame::Send(v1::Send {
         id: format!("text-{position}"),
         to,
-        chain: 1,
+        producer_id: 1,
         position,
         kind: v1::Kind::Text.into(),
         body: body.into(),
@@ -83,27 +86,27 @@ fn text(to: String, position: u64, body: Vec<u8>) -> Result<v1::ClientFrame> {
 
 /// Sends `count` messages with this body, which must all be accepted.
 async fn send_texts(
-    lab: &Lab,
+    cluster: &TestCluster,
     from: &Credentials,
     to: &str,
     count: u64,
     body: &[u8],
 ) -> Result<()> {
-    let grpc = Grpc::connect(lab).await?;
+    let grpc = Grpc::connect(cluster).await?;
     let mut session = grpc.session(hello(from, false)).await?;
     for position in 1..=count {
         session.send(&text(to.to_owned(), position, body.to_vec())?);
         let frame = session.expect().await?;
-        let is_accepted = matches!(&frame, Frame::Answer(answer) if answer.error.is_none());
+        let is_accepted = matches!(&frame, Frame::Send(response) if response.error.is_none());
         ensure!(is_accepted, "{frame:?}");
     }
     Ok(())
 }
 
 /// Adds an XMPP device to the account, and logs it in.
-async fn log_in_xmpp(lab: &Lab, device: &Credentials) -> Result<XmppClient> {
-    let account = Account::add(&accounts(lab)?, device).await?;
-    let mut client = XmppClient::log_in(lab.cluster.node(1).xmpp_address(), &account).await?;
+async fn log_in_xmpp(cluster: &TestCluster, device: &Credentials) -> Result<XmppClient> {
+    let account = Account::add(&accounts(cluster)?, device).await?;
+    let mut client = XmppClient::log_in(cluster.local.node(1).xmpp_address(), &account).await?;
     client.bind().await?;
     Ok(client)
 }
@@ -129,11 +132,11 @@ struct Barrier {
 }
 
 impl Barrier {
-    async fn new(lab: &Lab) -> Result<Self> {
+    async fn new(cluster: &TestCluster) -> Result<Self> {
         // The canary's prefix exempts the account from the message rates.
         let name = format!("canary-{:x}", rand::random::<u32>());
-        let owner = lab.add_device(&name, "phone").await?;
-        let grpc = Grpc::connect(lab).await?;
+        let owner = cluster.add_device(&name, "phone").await?;
+        let grpc = Grpc::connect(cluster).await?;
         let session = grpc.session(hello(&owner, true)).await?;
         let create = CreateGroupRequest {
             group: format!("group.{name}"),

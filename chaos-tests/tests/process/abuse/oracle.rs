@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use prost::Message;
 use prost_reflect::{DynamicMessage, MessageDescriptor};
 use roost_chaos_tests::sms_inbox::Phones;
-use roost_chaos_tests::test_cluster::{Lab, Setup, until};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, until};
 use roost_chaos_tests::xmpp::{XmppClient, attribute};
 use roost_client::Credentials;
 use roost_proto::accounts::{CreateGroupRequest, FindContactsRequest, GetProfilesRequest, Profile};
@@ -39,7 +39,7 @@ const REQUESTS_MAX: usize = 100;
 
 /// One of the two clusters, with the attacker's connections.
 struct World {
-    lab: Lab,
+    cluster: TestCluster,
     grpc: Grpc,
     barrier: Barrier,
     attacker: Credentials,
@@ -53,14 +53,14 @@ struct World {
 }
 
 /// Creates the stranger's account, which shows as much as an account can, and is online.
-async fn add_stranger(lab: &Lab, grpc: &Grpc) -> Result<XmppClient> {
-    let stranger = lab.add_device(STRANGER, "phone").await?;
+async fn add_stranger(cluster: &TestCluster, grpc: &Grpc) -> Result<XmppClient> {
+    let stranger = cluster.add_device(STRANGER, "phone").await?;
     let profile = Profile {
         name: "Stranger".to_owned(),
         ..Profile::default()
     };
     grpc.expect(&stranger, "SetProfile", &profile).await?;
-    let mut client = log_in_xmpp(lab, &stranger).await?;
+    let mut client = log_in_xmpp(cluster, &stranger).await?;
     let publish = "<presence/><iq type='set' id='p'><pubsub xmlns='http://jabber.org/protocol/pubsub'>\
         <publish node='keys'><item id='1'><key xmlns='test'/></item></publish><publish-options>\
         <x xmlns='jabber:x:data' type='submit'><field var='pubsub#access_model'><value>open</value>\
@@ -92,10 +92,10 @@ impl World {
     async fn start(has_account: bool) -> Result<Self> {
         let setup = Setup::nodes(1).shards(1);
         let setup = setup.toml("[session]\nmessages_per_second = 0\nbytes_per_second = 0");
-        let (lab, phones) = start(setup).await?;
-        let grpc = Grpc::connect(&lab).await?;
-        let attacker = lab.add_device(ATTACKER, "phone").await?;
-        let observer = lab.add_device(ATTACKER, "observer").await?;
+        let (cluster, phones) = start(setup).await?;
+        let grpc = Grpc::connect(&cluster).await?;
+        let attacker = cluster.add_device(ATTACKER, "phone").await?;
+        let observer = cluster.add_device(ATTACKER, "observer").await?;
         let group = CreateGroupRequest {
             group: GROUP.to_owned(),
             name: "own".to_owned(),
@@ -103,18 +103,18 @@ impl World {
         };
         grpc.expect(&attacker, "CreateGroup", &group).await?;
         Ok(Self {
-            barrier: Barrier::new(&lab).await?,
-            xmpp: log_in_xmpp(&lab, &attacker).await?,
+            barrier: Barrier::new(&cluster).await?,
+            xmpp: log_in_xmpp(&cluster, &attacker).await?,
             early: grpc.session(hello(&attacker, false)).await?,
             observer: grpc.session(hello(&observer, true)).await?,
             _stranger: match has_account {
-                true => Some(add_stranger(&lab, &grpc).await?),
+                true => Some(add_stranger(&cluster, &grpc).await?),
                 false => None,
             },
             _phones: phones,
             attacker,
             grpc,
-            lab,
+            cluster,
         })
     }
 
@@ -141,7 +141,7 @@ impl World {
             let frame = self.early.expect().await?;
             let is_rejected = |it: &v1::Error| it.code() == Code::TooManyRequests;
             let error = match frame {
-                Out::Answer(answer) => answer.error,
+                Out::Send(response) => response.error,
                 _ => None,
             };
             Ok(error.filter(is_rejected).map(drop))
@@ -171,7 +171,7 @@ impl World {
                 };
                 // The observer compares what is pushed.
                 let is_pushed =
-                    |it: &Out| matches!(it, Out::Entries(_) | Out::Receipts(_) | Out::Signal(_));
+                    |it: &Out| matches!(it, Out::Entries(_) | Out::Receipts(_) | Out::Ephemeral(_));
                 let mut frames = session.finish().await?;
                 frames.retain(|frame| !is_pushed(frame));
                 if kind.name() == "send" {
@@ -185,8 +185,8 @@ impl World {
 
     /// Returns the status line and the body of the response.
     async fn http(&self, method: &str, path: &str) -> Result<String> {
-        let address = wire::web_address(&self.lab)?;
-        let mut stream = wire::connect(&self.lab, address).await?;
+        let address = wire::web_address(&self.cluster)?;
+        let mut stream = wire::connect(&self.cluster, address).await?;
         let request = format!(
             "{method} {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\
              authorization: {}\r\nupload-length: 1\r\nupload-metadata: to {}\r\n\r\n",
@@ -210,10 +210,10 @@ impl World {
             online: true,
             ..v1::Presence::default()
         };
-        self.observer.send(&frame(In::Signal(v1::Signal {
+        self.observer.send(&frame(In::Ephemeral(v1::EphemeralEvent {
             to: STRANGER.to_owned(),
-            signal: Some(v1::signal::Signal::Presence(presence)),
-            ..v1::Signal::default()
+            event: Some(v1::ephemeral_event::Event::Presence(presence)),
+            ..v1::EphemeralEvent::default()
         })));
         self.barrier.wait().await?;
         self.observer.send(&message(ATTACKER.to_owned())?);
@@ -230,11 +230,11 @@ impl World {
                 Out::Receipts(receipts) => {
                     seen.extend(receipts.receipts.into_iter().map(|it| it.peer))
                 }
-                Out::Signal(signal) if signal.from != ATTACKER => drop(seen.insert(signal.from)),
+                Out::Ephemeral(signal) if signal.from != ATTACKER => drop(seen.insert(signal.from)),
                 _ => {}
             }
         }
-        self.lab.forget().await?;
+        self.cluster.forget().await?;
         Ok(seen)
     }
 }

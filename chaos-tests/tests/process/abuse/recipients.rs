@@ -29,33 +29,40 @@ async fn read_until(client: &mut XmppClient, text: &str) -> Result<String> {
 /// Method: the group's messages fill the client's window while they wait for it to enter the room.
 #[tokio::test]
 async fn a_busy_group_does_not_stall_an_xmpp_client_that_ignores_it() -> Result<()> {
-    let (lab, _phones) = start(Setup::nodes(1).shards(1)).await?;
-    let users = people(&lab, 0..3).await?;
+    let (cluster, _phones) = start(Setup::nodes(1).shards(1)).await?;
+    let users = people(&cluster, 0..3).await?;
     let (attacker, friend, victim) = (&users[0], &users[1], &users[2]);
-    let mut client = log_in_xmpp(&lab, victim).await?;
+    let mut client = log_in_xmpp(&cluster, victim).await?;
     let create = CreateGroupRequest {
         group: "group.busy".to_owned(),
         name: "busy".to_owned(),
         members: vec![victim.user.clone()],
     };
-    let grpc = Grpc::connect(&lab).await?;
+    let grpc = Grpc::connect(&cluster).await?;
     grpc.expect(attacker, "CreateGroup", &create).await?;
-    send_texts(&lab, attacker, &create.group, 300, b"x").await?;
-    Barrier::new(&lab).await?.wait().await?;
-    send_texts(&lab, friend, &victim.user, 1, b"hello").await?;
+    send_texts(&cluster, attacker, &create.group, 300, b"x").await?;
+    Barrier::new(&cluster).await?.wait().await?;
+    send_texts(&cluster, friend, &victim.user, 1, b"hello").await?;
     client.say("<presence/>").await?;
     read_until(&mut client, "hello").await?;
-    lab.forget().await
+    cluster.forget().await
 }
 
 /// A request behind a large backlog would reach a slow client only after its time limit.
 #[tokio::test]
 async fn a_slow_xmpp_client_acknowledges_a_backlog_in_small_steps() -> Result<()> {
     const MESSAGES: u64 = 12;
-    let (lab, _phones) = start(Setup::nodes(1)).await?;
-    let users = people(&lab, 0..2).await?;
-    let mut client = log_in_xmpp(&lab, &users[1]).await?;
-    send_texts(&lab, &users[0], &users[1].user, MESSAGES, &[b'x'; 65_000]).await?;
+    let (cluster, _phones) = start(Setup::nodes(1)).await?;
+    let users = people(&cluster, 0..2).await?;
+    let mut client = log_in_xmpp(&cluster, &users[1]).await?;
+    send_texts(
+        &cluster,
+        &users[0],
+        &users[1].user,
+        MESSAGES,
+        &[b'x'; 65_000],
+    )
+    .await?;
     client.say("<presence/>").await?;
     let (mut received, mut since_request) = (0, 0);
     while received < MESSAGES {
@@ -71,30 +78,33 @@ async fn a_slow_xmpp_client_acknowledges_a_backlog_in_small_steps() -> Result<()
             since_request = 0;
         }
     }
-    lab.forget().await
+    cluster.forget().await
 }
 
 /// Method: the victim acknowledges nothing during the flood, like a client on a slow link.
 #[tokio::test]
 async fn a_contact_cannot_put_many_signals_ahead_of_a_message() -> Result<()> {
     const AHEAD_BYTES_MAX: usize = 512 << 10;
-    let (lab, _phones) = start(Setup::nodes(1).shards(1)).await?;
-    let users = people(&lab, 0..3).await?;
+    let (cluster, _phones) = start(Setup::nodes(1).shards(1)).await?;
+    let users = people(&cluster, 0..3).await?;
     let (attacker, friend, victim) = (&users[0], &users[1], &users[2]);
     for (from, to) in [(attacker, victim), (victim, attacker)] {
-        let (asks, allows) = (accounts(&lab)?.login(from)?, accounts(&lab)?.login(to)?);
+        let (asks, allows) = (
+            accounts(&cluster)?.login(from)?,
+            accounts(&cluster)?.login(to)?,
+        );
         asks.subscribe(&to.user, Subscription::Subscribe).await?;
-        Barrier::new(&lab).await?.wait().await?;
+        Barrier::new(&cluster).await?.wait().await?;
         let allowed = allows.subscribe(&from.user, Subscription::Subscribed);
         allowed.await?;
     }
-    Barrier::new(&lab).await?.wait().await?;
-    let mut client = log_in_xmpp(&lab, victim).await?;
+    Barrier::new(&cluster).await?.wait().await?;
+    let mut client = log_in_xmpp(&cluster, victim).await?;
     client.say("<presence/>").await?;
-    send_texts(&lab, friend, &victim.user, 1, b"first").await?;
+    send_texts(&cluster, friend, &victim.user, 1, b"first").await?;
     read_until(&mut client, "first").await?;
 
-    let mut flooder = log_in_xmpp(&lab, attacker).await?;
+    let mut flooder = log_in_xmpp(&cluster, attacker).await?;
     let ping = "<iq type='get' id='p'><ping xmlns='urn:xmpp:ping'/></iq>";
     let result = format!(
         "<iq type='result' id='r' to='{}@localhost/2'>\
@@ -106,22 +116,22 @@ async fn a_contact_cannot_put_many_signals_ahead_of_a_message() -> Result<()> {
         flooder.say(&result.repeat(5)).await?;
         query(&mut flooder, "p", ping).await?;
     }
-    send_texts(&lab, attacker, &victim.user, 1, b"hello").await?;
+    send_texts(&cluster, attacker, &victim.user, 1, b"hello").await?;
     let ahead = read_until(&mut client, "hello").await?.len();
     ensure!(
         (64 << 10..AHEAD_BYTES_MAX).contains(&ahead),
         "{ahead} bytes"
     );
-    lab.forget().await
+    cluster.forget().await
 }
 
 /// A client whose parser fails never acknowledges the message, and gets it again after each login.
 #[tokio::test]
 async fn xml_that_some_parsers_reject_is_not_passed_on() -> Result<()> {
-    let (lab, _phones) = start(Setup::nodes(1)).await?;
-    let users = people(&lab, 0..2).await?;
-    let mut attacker = log_in_xmpp(&lab, &users[0]).await?;
-    let mut victim = log_in_xmpp(&lab, &users[1]).await?;
+    let (cluster, _phones) = start(Setup::nodes(1)).await?;
+    let users = people(&cluster, 0..2).await?;
+    let mut attacker = log_in_xmpp(&cluster, &users[0]).await?;
+    let mut victim = log_in_xmpp(&cluster, &users[1]).await?;
     let message = format!(
         "<message type='chat' id='m' to='{}@localhost'><body>hello</body>\
          <x xmlns='jabber:x:oob'><url/><\u{2070}poison/></x></message>",
@@ -134,5 +144,5 @@ async fn xml_that_some_parsers_reject_is_not_passed_on() -> Result<()> {
         read.contains("<url/>") && !read.contains("poison"),
         "{read}"
     );
-    lab.forget().await
+    cluster.forget().await
 }

@@ -129,7 +129,7 @@ impl Generator {
             Kind::Bool => Value::Bool(self.random.random()),
             Kind::Uint32 => Value::U32(self.one_of(&[0, 1, 2, u32::MAX])),
             Kind::Uint64 | Kind::Fixed64 => Value::U64(match field.name() {
-                "chain" => self.random.random(),
+                "producer_id" => self.random.random(),
                 "position" => self.one_of(&[1, 1, 1, 1, 2]),
                 "sent_at_ms" => self.one_of(&[self.now_ms, self.now_ms, self.now_ms, 1]),
                 "ttl_ms" => self.one_of(&[0, 0, 0, 0, 1 << 62]),
@@ -170,7 +170,7 @@ pub(super) fn normalize(message: &mut DynamicMessage) {
     for field in parent.fields() {
         let is_random = matches!(
             (parent.name(), field.name()),
-            ("LinkCode" | "GroupInvite", "code") | (_, "password" | "epoch" | "seen_day")
+            ("LinkCode" | "GroupInvite", "code") | (_, "password" | "epoch" | "last_seen_day")
         );
         if is_random || field.name().ends_with("_ms") {
             message.clear_field(&field);

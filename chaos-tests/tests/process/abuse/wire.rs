@@ -10,7 +10,7 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
 use prost::Message;
-use roost_chaos_tests::test_cluster::{Lab, within};
+use roost_chaos_tests::test_cluster::{TestCluster, within};
 use roost_client::{Credentials, Trust};
 use roost_proto::v1::{self, ClientFrame, Hello, ServerFrame, client_frame, server_frame};
 use rustls::pki_types::pem::PemObject as _;
@@ -32,10 +32,10 @@ pub(super) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Duplex for S {}
 
 /// Connects to a port, with TLS if the cluster has a certificate.
-pub(super) async fn connect(lab: &Lab, port: SocketAddr) -> Result<Box<dyn Duplex>> {
+pub(super) async fn connect(cluster: &TestCluster, port: SocketAddr) -> Result<Box<dyn Duplex>> {
     let stream = TcpStream::connect(port).await?;
     stream.set_nodelay(true)?;
-    let Trust::File(certificate) = lab.trust() else {
+    let Trust::File(certificate) = cluster.trust() else {
         return Ok(Box::new(stream));
     };
     let mut roots = rustls::RootCertStore::empty();
@@ -51,8 +51,8 @@ pub(super) async fn connect(lab: &Lab, port: SocketAddr) -> Result<Box<dyn Duple
     Ok(Box::new(stream.await?))
 }
 
-pub(super) fn web_address(lab: &Lab) -> Result<SocketAddr> {
-    let url = lab.cluster.node(1).web_url();
+pub(super) fn web_address(cluster: &TestCluster) -> Result<SocketAddr> {
+    let url = cluster.local.node(1).web_url();
     Ok(url.rsplit('/').next().unwrap_or_default().parse()?)
 }
 
@@ -86,8 +86,8 @@ pub(super) struct Grpc {
 }
 
 impl Grpc {
-    pub(super) async fn connect(lab: &Lab) -> Result<Self> {
-        let stream = connect(lab, lab.cluster.node(1).client_address()).await?;
+    pub(super) async fn connect(cluster: &TestCluster) -> Result<Self> {
+        let stream = connect(cluster, cluster.local.node(1).client_address()).await?;
         Self::over(stream, 1 << 20).await
     }
 
@@ -290,8 +290,8 @@ pub(super) fn websocket_frame(opcode: u8, payload: &[u8]) -> Vec<u8> {
 }
 
 /// Opens a WebSocket at this path of the port for browsers.
-pub(super) async fn websocket(lab: &Lab, path: &str) -> Result<Box<dyn Duplex>> {
-    let mut stream = connect(lab, web_address(lab)?).await?;
+pub(super) async fn websocket(cluster: &TestCluster, path: &str) -> Result<Box<dyn Duplex>> {
+    let mut stream = connect(cluster, web_address(cluster)?).await?;
     let request = format!(
         "GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: upgrade\r\nupgrade: websocket\r\n\
          sec-websocket-version: 13\r\nsec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\

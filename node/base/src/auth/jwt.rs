@@ -19,7 +19,7 @@ const TOKEN_BYTES_MAX: usize = 16 * 1024;
 /// Keys of a set that are used. A token without a key id is checked with each of them.
 const KEYS_MAX: usize = 16;
 
-/// Why a token is refused.
+/// Why a token is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// It has not the form of a token.
@@ -29,7 +29,7 @@ pub enum Error {
     #[error("the token must be signed with EdDSA, ES256, ES384, or RS or PS with 256, 384 or 512")]
     Algorithm,
     /// The signature is wrong, or its key is unknown.
-    #[error("the token is not signed by a key of the app (app.keys)")]
+    #[error("the token is not signed by a key of the app (app.jwks)")]
     Signature,
     /// It is for another service.
     #[error("the token's claim `aud` does not name this server (app.audience)")]
@@ -101,7 +101,7 @@ impl Keys {
     /// Checks a token's signature, audience and issuer. An empty `issuer` stands for any.
     ///
     /// # Errors
-    /// Why the token is refused.
+    /// Why the token is rejected.
     pub fn check(&self, token: &str, audience: &str, issuer: &str) -> Result<Claims, Error> {
         let parts = Some(token).filter(|token| token.len() <= TOKEN_BYTES_MAX);
         let parts = parts.and_then(|token| token.rsplit_once('.'));
@@ -155,7 +155,7 @@ impl Keys {
 impl Key {
     fn parse(key: &Value) -> Option<Self> {
         let part = |name: &str| URL_SAFE_NO_PAD.decode(key[name].as_str()?).ok();
-        // Some libraries write a zero before a number, which `ring` refuses.
+        // Some libraries write a zero before a number, which `ring` rejects.
         let number = |name| Some(part(name)?.into_iter().skip_while(|it| *it == 0).collect());
         Some(match (key["kty"].as_str()?, key["crv"].as_str()) {
             _ if key["use"] == "enc" => return None,

@@ -71,9 +71,9 @@ mod tests {
             proof,
             decode("dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=")
         );
-        let answer = hmac_sha256(&keys.server, said.as_bytes());
+        let response = hmac_sha256(&keys.server, said.as_bytes());
         assert_eq!(
-            answer.to_vec(),
+            response.to_vec(),
             decode("6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=")
         );
     }

@@ -32,17 +32,17 @@ impl Storage {
     /// Log entries older than this are purged, even if a follower still needs them; that follower then gets a snapshot.
     ///
     /// A deleted message stays in the log for this long, and then a snapshot may pin it for [`Self::snapshot_life`]. Both
-    /// together are half of `reclaim_ms`. The other half is for the intervals between purges, and between removals of
+    /// together are half of `purge_deadline_ms`. The other half is for the intervals between purges, and between removals of
     /// deleted rows.
     #[must_use]
     pub fn log_age(&self) -> Duration {
-        Duration::from_millis(self.reclaim_ms / 3)
+        Duration::from_millis(self.purge_deadline_ms / 3)
     }
 
     /// A snapshot that is not sent within this time is given up and started again, because it pins deleted rows on disk.
     #[must_use]
     pub fn snapshot_life(&self) -> Duration {
-        Duration::from_millis(self.reclaim_ms / 6)
+        Duration::from_millis(self.purge_deadline_ms / 6)
     }
 }
 
@@ -63,8 +63,8 @@ impl Web {
     /// The directory of the chat. `None` if there is no setting, and no chat was installed with the program.
     #[must_use]
     pub fn directory(&self) -> Option<PathBuf> {
-        if !self.files.as_os_str().is_empty() {
-            return Some(self.files.clone());
+        if !self.static_dir.as_os_str().is_empty() {
+            return Some(self.static_dir.clone());
         }
         let program = std::env::current_exe().ok()?;
         let places = ["web", "../share/roost/web"].map(|place| program.with_file_name(place));

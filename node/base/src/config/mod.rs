@@ -1,7 +1,7 @@
 //! A node's settings. Flags override environment variables, which override the TOML file, which overrides the defaults.
 //!
 //! An unknown key, a value of the wrong type or a value outside its range is an error that names the key. So a node that starts
-//! runs with the settings as written. In the environment, `ROOST_RAFT__ELECTION_MS=500` sets `raft.election_ms`, and
+//! runs with the settings as written. In the environment, `ROOST_RAFT__ELECTION_MS=500` sets `raft.election_timeout_ms`, and
 //! `ROOST__NAME=a` the top-level `name`. A variable whose name differs from these only in its underscores is an error. Other
 //! variables without a double underscore (`ROOST_SERVER`, and those that Kubernetes sets for a Service named roost) are ignored.
 
@@ -71,7 +71,7 @@ pub enum Error {
         expected: &'static str,
     },
     /// A flag is not `key=value`.
-    #[error("--set takes key=value, for example --set raft.election_ms=500")]
+    #[error("--set takes key=value, for example --set raft.election_timeout_ms=500")]
     NotAPair,
     /// All sources were read, but the merged values are not a valid config.
     #[error("config: {}", one_line(.0))]
@@ -114,7 +114,7 @@ pub enum Error {
     },
     /// A setting does not fit the others.
     #[error("config: {key} {problem}")]
-    Refused {
+    Rejected {
         /// The setting.
         key: &'static str,
         /// The reason, and how to correct it.
@@ -253,7 +253,7 @@ impl Proxy {
             let network = text
                 .parse()
                 .or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
-            network.map_err(|_| Error::Refused {
+            network.map_err(|_| Error::Rejected {
                 key: "proxy.trusted",
                 problem: "must be a list of IP addresses or CIDR ranges, such as 10.0.0.0/24",
             })
@@ -329,7 +329,7 @@ fn variables(defaults: &Table) -> Vec<String> {
     names.iter().map(|name| name.to_ascii_uppercase()).collect()
 }
 
-/// Refuses a variable with wrong underscores, such as `ROOST_DATA_DIR` for `ROOST__DATA_DIR`.
+/// Rejects a variable with wrong underscores, such as `ROOST_DATA_DIR` for `ROOST__DATA_DIR`.
 fn check_underscores(name: &str, variables: &[String]) -> Result<(), Error> {
     let words = |name: &str| {
         let words = name.split('_').filter(|word| !word.is_empty());

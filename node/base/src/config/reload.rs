@@ -15,7 +15,7 @@ pub const RELOADED: [&str; 15] = [
     "queue.bytes_max",
     "queue.entries_max",
     "queue.sender_ids_max",
-    "raft.compare_ms",
+    "raft.consistency_check_interval_ms",
     "raft.log_bytes_max",
     "raft.snapshot_bytes_per_second",
     "session.bytes_per_second",
@@ -134,7 +134,7 @@ mod tests {
     fn limits_change_and_other_settings_wait_for_a_restart() {
         let (old, mut new) = (Config::default(), Config::default());
         new.queue.entries_max = 5;
-        new.raft.election_ms = 500;
+        new.raft.election_timeout_ms = 500;
         new.name = "other name".to_owned();
         let reloaded = old.reloaded(&new).expect("valid settings");
         assert_eq!(reloaded.changed, ["queue.entries_max"]);
@@ -150,8 +150,8 @@ mod tests {
             data_dir: "/var/lib/node".into(),
             ..Config::default()
         };
-        let refused = old.reloaded(&Config::default());
-        assert!(matches!(refused, Err(Error::OtherNode)), "{refused:?}");
+        let rejected = old.reloaded(&Config::default());
+        assert!(matches!(rejected, Err(Error::OtherNode)), "{rejected:?}");
     }
 
     #[test]

@@ -45,7 +45,7 @@ macro_rules! section {
         }
 
         impl $name {
-            /// Refuses a number outside its range. `section` is the table's name with its dot.
+            /// Rejects a number outside its range. `section` is the table's name with its dot.
             #[allow(unused_variables, dead_code, reason = "a section may hold no number")]
             pub(super) fn check_ranges(&self, section: &str) -> Result<(), Error> {
                 $($(within(section, stringify!($field), self.$field, $range)?;)?)*
@@ -209,7 +209,7 @@ section! {
     /// The port for browsers.
     Web {
         /// Directory of the chat, which `cargo xtask web` builds. Empty: `web` beside the program, or `../share/roost/web` from there.
-        files: PathBuf = PathBuf::new();
+        static_dir: PathBuf = PathBuf::new();
         /// Origins of other sites whose pages may open sessions here, such as `https://www.example.com`.
         origins: Vec<String> = Vec::new();
         /// Public URL of this port, such as `https://chat.example.com` or
@@ -224,7 +224,7 @@ section! {
     App {
         /// The public keys with which your backend signs the tokens of its users: the URL or the path of a JSON Web Key Set. It is read
         /// again after a minute, and for a token with an unknown key. Empty: there is no login by token.
-        keys: String = String::new();
+        jwks: String = String::new();
         /// The claim `aud` of these tokens. It keeps out tokens that the same keys have signed for another purpose.
         audience: String = "roost".to_owned();
         /// Their claim `iss`. Set it if the keys are those of a provider with other customers. Empty: it is not checked.
@@ -267,15 +267,15 @@ section! {
         /// Minimum time for an election. The default is for round trips between nodes of up to 20 ms; for longer ones, set
         /// ten times the longest. Heartbeats, the longest election and the time after which a sync counts as hanging
         /// follow from it.
-        election_ms: u64 = 200, within 30..=10_000;
+        election_timeout_ms: u64 = 200, within 30..=10_000;
         /// Bytes of log, all replicas of the node together. Beyond it, the longest logs are purged first.
         log_bytes_max: u64 = 512 * MIB, within MIB..=1024 * GIB;
         /// Rate limit for sent snapshots and backups, all replicas of the node together, so that they do not delay messages. A
-        /// snapshot that is not sent in a sixth of `storage.reclaim_ms` is started again with a rate of its own, which
+        /// snapshot that is not sent in a sixth of `storage.purge_deadline_ms` is started again with a rate of its own, which
         /// doubles each time.
         snapshot_bytes_per_second: u64 = 32 * MIB, within MIB..=64 * GIB;
         /// Time in which the replicas of all shards compare their states once, one shard after the other. 0 turns this off.
-        compare_ms: u64 = HOUR, within 0..=30 * DAY;
+        consistency_check_interval_ms: u64 = HOUR, within 0..=30 * DAY;
     }
 }
 
@@ -287,16 +287,16 @@ section! {
         entries_max: u64 = 100_000, within 1..=100_000_000;
         /// Bytes in one user's queue. When it is full, the same happens as at `entries_max`.
         bytes_max: u64 = 64 * MIB, within MIB..=64 * GIB;
-        /// Longest time to live of a message, and the time to live if its sender sets none. A longer one is refused as
+        /// Longest time to live of a message, and the time to live if its sender sets none. A longer one is rejected as
         /// `INVALID`.
         ttl_max_ms: u64 = 30 * DAY, within 1..=3650 * DAY;
         /// Bytes of one message's body; beyond it senders get the final `TOO_LARGE`.
         body_bytes_max: u64 = 64 * KIB, within 1..=MIB;
         /// How long a message id is remembered, counted from its acceptance and again from its expiry. An older send is
-        /// refused with `ID_TOO_OLD`. Rounded up to whole days.
+        /// rejected with `ID_TOO_OLD`. Rounded up to whole days.
         dedup_window_ms: u64 = 7 * DAY, within MINUTE..=365 * DAY;
         /// Message ids remembered for each sender device and shard. Beyond it the oldest are forgotten before
-        /// `dedup_window_ms` is over, and a message as old as those is refused with `ID_TOO_OLD`.
+        /// `dedup_window_ms` is over, and a message as old as those is rejected with `ID_TOO_OLD`.
         sender_ids_max: u64 = 1_000_000, within 1..=1_000_000_000;
     }
 }
@@ -322,14 +322,14 @@ section! {
     /// The disk, and the memory that saves reading it.
     Storage {
         /// Share of the file system's bytes and of its inodes that stays free. Below it the node gives up its
-        /// leaderships and refuses sends with the retryable `DISK_LOW`. 0 turns this off.
+        /// leaderships and rejects sends with the retryable `DISK_LOW`. 0 turns this off.
         disk_reserve_percent: u32 = 10, within 0..=90;
         /// Memory for caches and for writes that are not in files yet. The node needs other memory too, above all for
         /// sessions.
         memory_bytes: u64 = 48 * MIB, within 12 * MIB..=1024 * GIB;
         /// The longest time until a delivered message is gone from every file of the data directory (contract C5). The log is
         /// part of that time: a node that was away for more than a third of it catches up by snapshot.
-        reclaim_ms: u64 = HOUR, within 6 * SECOND..=30 * DAY;
+        purge_deadline_ms: u64 = HOUR, within 6 * SECOND..=30 * DAY;
     }
 }
 
@@ -396,7 +396,7 @@ section! {
         web_key_file: PathBuf = PathBuf::new();
         /// Where browser vendors reach you, such as `mailto:admin@example.com`.
         web_contact: String = String::new();
-        /// The browsers' push services. Clients name the address to call, so others are refused. `*.` stands for any beginning.
+        /// The browsers' push services. Clients name the address to call, so others are rejected. `*.` stands for any beginning.
         web_hosts: Vec<String> = web_hosts();
         /// For all others: where your own program is called. Beyond loopback it must begin with `https://`, or `insecure` must be
         /// set.

@@ -21,9 +21,9 @@ fn load(text: &str, environment: &[(&str, &str)], flags: &[&str]) -> Result<Conf
     )
 }
 
-fn refused(text: &str, environment: &[(&str, &str)], flags: &[&str]) -> String {
+fn rejected(text: &str, environment: &[(&str, &str)], flags: &[&str]) -> String {
     load(text, environment, flags)
-        .expect_err("must be refused")
+        .expect_err("must be rejected")
         .to_string()
 }
 
@@ -87,17 +87,17 @@ fn other_variables_are_no_settings() {
 
 /// Regression: `ROOST_DATA_DIR` was silently ignored, and the node kept its data in its working directory.
 #[test]
-fn a_variable_with_other_underscores_than_its_setting_is_refused() {
+fn a_variable_with_other_underscores_than_its_setting_is_rejected() {
     for right in variables(&defaults()) {
         let wrong = format!("ROOST_{}", right["ROOST_".len()..].replace("__", "_"));
         let wrong = wrong.replace("ROOST__", "ROOST_");
-        let error = refused("", &[(&wrong, "1")], &[]);
+        let error = rejected("", &[(&wrong, "1")], &[]);
         assert_eq!(
             error,
             format!("{wrong} sets nothing: the variable for this setting is {right}")
         );
     }
-    let error = refused("", &[("ROOST__RAFT__ELECTION_MS", "100")], &[]);
+    let error = rejected("", &[("ROOST__RAFT__ELECTION_MS", "100")], &[]);
     assert!(error.ends_with("is ROOST_RAFT__ELECTION_MS"), "{error}");
 }
 
@@ -133,40 +133,40 @@ fn unknown_keys_are_named() {
         ("[rafts]\nelection_ms = 1", "rafts"),
         ("colour = 1", "colour"),
     ] {
-        let error = refused(text, &[], &[]);
+        let error = rejected(text, &[], &[]);
         assert!(
             error.contains(key) && error.contains("node.toml"),
             "{error}"
         );
         assert!(!error.contains('\n'), "one line: {error}");
     }
-    let error = refused("", &[("ROOST_RAFT__HEART_BEAT", "1")], &[]);
+    let error = rejected("", &[("ROOST_RAFT__HEART_BEAT", "1")], &[]);
     assert!(
         error.contains("ROOST_RAFT__HEART_BEAT") && error.contains("raft.heart_beat"),
         "{error}"
     );
-    let error = refused("", &[], &["raft.x.y=1"]);
+    let error = rejected("", &[], &["raft.x.y=1"]);
     assert!(error.contains("raft.x.y"), "{error}");
     assert!(matches!(load("", &[], &["raft"]), Err(Error::NotAPair)));
 }
 
 #[test]
 fn wrong_types_are_named() {
-    let error = refused("[raft]\nelection_ms = \"50\"", &[], &[]);
+    let error = rejected("[raft]\nelection_ms = \"50\"", &[], &[]);
     assert!(
-        error.contains("election_ms = \"50\"") && error.contains("line 2"),
+        error.contains("election_timeout_ms = \"50\"") && error.contains("line 2"),
         "{error}"
     );
-    let error = refused("", &[("ROOST_RAFT__ELECTION_MS", "fast")], &[]);
+    let error = rejected("", &[("ROOST_RAFT__ELECTION_MS", "fast")], &[]);
     assert!(
-        error.contains("raft.election_ms is a whole number"),
+        error.contains("raft.election_timeout_ms is a whole number"),
         "{error}"
     );
-    let error = refused("", &[("ROOST__INSECURE", "yes")], &[]);
+    let error = rejected("", &[("ROOST__INSECURE", "yes")], &[]);
     assert!(error.contains("true or false"), "{error}");
-    let error = refused("", &[("ROOST__RAFT", "1")], &[]);
+    let error = rejected("", &[("ROOST__RAFT", "1")], &[]);
     assert!(error.contains("section"), "{error}");
-    let error = refused("", &[], &["listen.client=here"]);
+    let error = rejected("", &[], &["listen.client=here"]);
     assert!(error.contains("socket address"), "{error}");
 }
 
@@ -196,7 +196,7 @@ fn bounds_are_checked() {
         ("name = \"\"", "name must be"),
         ("data_dir = \"\"", "data_dir is empty"),
     ] {
-        let error = refused(text, &[], &[]);
+        let error = rejected(text, &[], &[]);
         assert!(error.contains(says), "{text}: {error}");
     }
 }
@@ -204,14 +204,14 @@ fn bounds_are_checked() {
 #[test]
 fn beyond_loopback_only_when_said() {
     let open = "[listen]\nclient = \"0.0.0.0:7400\"";
-    assert!(refused(open, &[], &[]).contains("insecure = true"));
+    assert!(rejected(open, &[], &[]).contains("insecure = true"));
     let config = load(open, &[("ROOST__INSECURE", "true")], &[]).expect("valid");
     assert_eq!(
         config.advertised_client(),
         "",
         "no client can connect to it"
     );
-    let error = refused("[listen]\npeer = \"0.0.0.0:7500\"", &[], &[]);
+    let error = rejected("[listen]\npeer = \"0.0.0.0:7500\"", &[], &[]);
     assert!(error.contains("advertise.peer must be set"), "{error}");
     let config = load(
         open,
@@ -225,9 +225,9 @@ fn beyond_loopback_only_when_said() {
     let tls = "[tls]\ncertificate = \"tls.crt\"\nkey = \"tls.key\"\n";
     let config = load(&format!("{tls}{open}"), &[], &[]).expect("encrypted");
     assert_eq!(config.unencrypted_clients(), None);
-    assert!(refused("[tls]\nkey = \"a\"", &[], &[]).contains("together"));
+    assert!(rejected("[tls]\nkey = \"a\"", &[], &[]).contains("together"));
     load("[listen]\nhttp = \"0.0.0.0:7600\"", &[], &[]).expect("it has no secrets");
-    let error = refused("[listen]\nadmin = \"0.0.0.0:7650\"", &[], &[]);
+    let error = rejected("[listen]\nadmin = \"0.0.0.0:7650\"", &[], &[]);
     assert!(error.contains("listen.admin must be a loopback"), "{error}");
 }
 
@@ -235,19 +235,19 @@ fn beyond_loopback_only_when_said() {
 #[test]
 fn peers_beyond_loopback_share_a_strong_secret() {
     let open = "[listen]\npeer = \"10.0.0.1:7500\"";
-    let error = refused(open, &[], &[]);
+    let error = rejected(open, &[], &[]);
     assert!(error.contains("cluster.tokens is empty"), "{error}");
     let strong = Token::draw();
     let strong = strong.reveal();
     load(open, &[], &[&format!("cluster.tokens={strong}")]).expect("valid");
-    let error = refused(open, &[], &[&format!("cluster.tokens={strong},secret")]);
+    let error = rejected(open, &[], &[&format!("cluster.tokens={strong},secret")]);
     assert!(error.contains("weak"), "{error}");
 
     let nodes = "cluster.initial_nodes=127.0.0.1:7500,127.0.0.1:7501,127.0.0.1:7502";
-    let error = refused("", &[], &[nodes]);
+    let error = rejected("", &[], &[nodes]);
     assert!(error.contains("cluster.tokens is empty"), "{error}");
     load("", &[], &[nodes, "cluster.tokens=secret"]).expect("valid on loopback");
-    assert!(refused("[cluster]\ntokens = [\"\"]", &[], &[]).contains("empty token"));
+    assert!(rejected("[cluster]\ntokens = [\"\"]", &[], &[]).contains("empty token"));
 }
 
 #[test]
@@ -320,7 +320,7 @@ fn the_kubernetes_manifests_listen_on_both_ip_families() {
 }
 
 #[test]
-fn proxy_settings_that_are_unsafe_or_ineffective_are_refused() {
+fn proxy_settings_that_are_unsafe_or_ineffective_are_rejected() {
     let (trusted, client) = (
         "proxy.trusted=10.0.0.0/24,::1",
         "proxy.client=x-forwarded-for",
@@ -343,13 +343,13 @@ fn proxy_settings_that_are_unsafe_or_ineffective_are_refused() {
             "without encryption",
         ),
     ] {
-        let error = refused("", &[], flags);
+        let error = rejected("", &[], flags);
         assert!(error.contains(expected), "{flags:?}: {error}");
     }
 }
 
 #[test]
-fn the_public_url_is_normalized_or_refused() {
+fn the_public_url_is_normalized_or_rejected() {
     let with = |url: &str| load("", &[("ROOST_WEB__URL", url)], &[]);
     let config = with("https://Example.com:443/team/chat/").expect("valid");
     assert_eq!(config.web_url(), "https://example.com/team/chat");

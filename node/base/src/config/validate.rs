@@ -9,7 +9,7 @@ use tracing_subscriber::EnvFilter;
 use super::{Cluster, Config, Error, Forwarding, SmsProvider};
 
 impl Config {
-    /// Refuses a config that no node can run with.
+    /// Rejects a config that no node can run with.
     ///
     /// # Errors
     /// Names the setting, the problem and the correction.
@@ -39,8 +39,8 @@ impl Config {
             "media.bucket",
             "must be a URL like s3://bucket/path",
         )?;
-        if self.app.keys.contains("://") {
-            self.check_url("app.keys", &self.app.keys)?;
+        if self.app.jwks.contains("://") {
+            self.check_url("app.jwks", &self.app.jwks)?;
         }
         require(
             !self.app.audience.is_empty(),
@@ -287,7 +287,7 @@ impl Config {
 }
 
 impl Cluster {
-    /// Refuses settings that differ from those with which the cluster was created.
+    /// Rejects settings that differ from those with which the cluster was created.
     ///
     /// # Errors
     /// [`Error::Fixed`].
@@ -352,6 +352,6 @@ fn require(holds: bool, key: &'static str, problem: &'static str) -> Result<(), 
     if holds {
         Ok(())
     } else {
-        Err(Error::Refused { key, problem })
+        Err(Error::Rejected { key, problem })
     }
 }

@@ -98,21 +98,21 @@ metrics! {
     Gauge IN_FLIGHT_SENDS = "roost_session_in_flight_sends", Count;
         "Sends of all sessions that wait for their answer, each session bounded by 1024."
     Counter LIMITED_SENDS = "roost_session_limited_sends_total", Count;
-        "Sends that were refused for a while because their user had reached session.messages_per_second or session.bytes_per_second."
+        "Sends that were rejected for a while because their user had reached session.messages_per_second or session.bytes_per_second."
     Gauge WINDOW_ENTRIES = "roost_session_window_entries", Count;
         "Entries sent to clients and not acknowledged, each session bounded by 1024."
     Gauge WINDOW_BYTES = "roost_session_window_bytes", Bytes;
         "Bytes sent to clients and not acknowledged, each session bounded by 4 MiB."
     Gauge OUTGOING_FRAMES = "roost_session_outgoing_frames", Count;
         "Frames of all sessions that wait for clients to read, each session bounded by 4096."
-    Gauge WAITING_MARKS = "roost_session_waiting_marks", Count;
+    Gauge WAITING_MARKS = "roost_session_pending_acks", Count;
         "Acknowledgements and read marks of all sessions that wait to be proposed, bounded by 256 per session."
-    Counter REFUSED_SENDS = "roost_session_refused_sends_total", Count, by "code";
-        "Refused sends, by code, including retryable refusals."
+    Counter REJECTED_SENDS = "roost_session_rejected_sends_total", Count, by "code";
+        "Rejected sends, by code, including retryable rejections."
 
     // Accounts: calls of strangers.
     Counter LIMITED_CALLS = "roost_accounts_limited_calls_total", Count, by "calls";
-        "Calls that were refused because their network address or user had made too many, by budget: sign_ups, pin_requests, pins, links, failed_logins, requests, changes, profiles, lookups."
+        "Calls that were rejected because their network address or user had made too many, by budget: sign_ups, pin_requests, pins, links, failed_logins, requests, changes, profiles, lookups."
 
     // Shards: reported by their leaders.
     Gauge QUEUE_ENTRIES = "roost_shard_queue_entries", Count, by "shard";
@@ -121,7 +121,7 @@ metrics! {
         "Bytes in all queues of a shard, each queue bounded by queue.bytes_max."
     Gauge RECEIPT_BYTES = "roost_shard_receipt_bytes", Bytes, by "shard";
         "Bytes of receipts that wait for devices in a shard, each user bounded by 16 MiB."
-    Counter FORGOTTEN_RECEIPTS = "roost_shard_forgotten_receipts_total", Count;
+    Counter FORGOTTEN_RECEIPTS = "roost_shard_dropped_receipts_total", Count;
         "Receipts dropped at 16 MiB per user or at queue.ttl_max_ms. Devices that had not acknowledged them are told."
     Counter EVICTED_ENTRIES = "roost_shard_evicted_entries_total", Count;
         "Entries removed from full queues after one device of the user had acknowledged them. Devices that lacked them are told."
@@ -133,7 +133,7 @@ metrics! {
         "Bytes in a user's queue, recorded at each send to the user, bounded by queue.bytes_max."
     Histogram SENDER_IDS = "roost_shard_sender_ids", Count, in IDS;
         "Message ids remembered for a sender device, recorded at each send, bounded by queue.sender_ids_max."
-    Histogram SENDER_CHAINS = "roost_shard_sender_chains", Count, in COUNT;
+    Histogram SENDER_CHAINS = "roost_shard_sender_producers", Count, in COUNT;
         "Chains remembered for a sender device and recipient, recorded at each send, bounded by 64."
     Histogram READ_MARKS = "roost_shard_read_marks", Count, in IDS;
         "Read marks of a user, recorded when the user reads in a new conversation, bounded by 100000."
@@ -147,7 +147,7 @@ metrics! {
         "Outbox rows of a shard, each destination bounded by 1000000 receipts and 100000 copies of messages."
     Gauge OUTBOX_COPY_BYTES = "roost_shard_outbox_copy_bytes", Bytes, by "shard";
         "Bytes of copies of messages that wait in a shard for the shards of their senders, each destination bounded by 64 MiB."
-    Gauge DAILY_TEXTS = "roost_shard_daily_texts", Count, by "shard";
+    Gauge DAILY_TEXTS = "roost_sms_daily_messages", Count, by "shard";
         "Text messages with PINs that the cluster asked for on the last day (UTC) that had any, bounded by sms.per_day_max. The first shard counts them, or the second one while the first has no leader."
     Counter EXPIRED_ENTRIES = "roost_shard_expired_entries_total", Count;
         "Entries that expired before any device had them. Their senders are told."
@@ -167,7 +167,7 @@ metrics! {
         "Time from the proposal of a batch until the leader has applied it."
     Counter UNKNOWN_PROPOSALS = "roost_replica_unknown_proposals_total", Count;
         "Proposals without a known result. Their callers send them again."
-    Gauge WAITING_READS = "roost_replica_waiting_reads", Count, by "shard";
+    Gauge WAITING_READS = "roost_replica_pending_reads", Count, by "shard";
         "Reads that wait until a quorum confirms the leader, bounded by 16384 per shard."
     Gauge ATTACHMENTS = "roost_replica_attachments", Count, by "shard";
         "Attachments of devices at a shard's leader. Together with watches bounded by session.sessions_max, or 100000 if that is more."
@@ -185,17 +185,13 @@ metrics! {
         "Replicas that a shard should have, as the nodes of its replicas know it."
     Gauge MOVING_REPLICAS = "roost_replica_moving_replicas", Count;
         "Replicas that are moving to another node or are being replaced, in the whole cluster, as this node knows it."
-    Counter EQUAL_STATES = "roost_replica_equal_states_total", Count;
-        "Comparisons in which a replica of this node had the same state as all others of its shard."
-    Counter DIFFERENT_STATES = "roost_replica_different_states_total", Count;
-        "Comparisons in which a replica of this node had another state than one of the others. This must never happen."
-    Counter UNCOMPARED_STATES = "roost_replica_uncompared_states_total", Count;
-        "Comparisons without a result, because a replica was away or did not read its state within a sixth of storage.reclaim_ms."
+    Counter CONSISTENCY_CHECKS = "roost_replica_consistency_checks_total", Count, by "result";
+        "Consistency checks of this node's replicas, by result: match, mismatch (must never happen), or incomplete (a replica was down or too slow)."
     Counter RESTARTS = "roost_replica_restarts_total", Count;
         "Replicas of this node that were restarted because their Raft task had died."
 
     // Raft.
-    Gauge RAFT_ROLE = "roost_raft_role_code", Count, by "shard";
+    Gauge RAFT_ROLE = "roost_raft_role", Count, by "shard";
         "This node's role in a shard: 0 none or failed, 1 learner, 2 follower, 3 candidate or leader without a majority, 4 leader."
     Gauge RAFT_TERM = "roost_raft_current_term", Count, by "shard";
         "The newest Raft term of the shard that this node knows."
@@ -203,18 +199,18 @@ metrics! {
         "Size of the Raft log of this node's replica. All replicas together are bounded by raft.log_bytes_max."
     Gauge LOG_CACHE_BYTES = "roost_raft_log_cache_bytes", Bytes;
         "Log entries cached in memory, all replicas of the node together, bounded by a sixth of storage.memory_bytes."
-    Gauge KNOWN_ROWS_BYTES = "roost_raft_known_rows_bytes", Bytes;
+    Gauge KNOWN_ROWS_BYTES = "roost_raft_row_cache_bytes", Bytes;
         "Decoded rows cached in memory, all replicas of the node together, bounded by 256 KiB for each replica and each of six kinds of row."
-    Gauge GATHERED_BYTES = "roost_raft_gathered_bytes", Bytes;
+    Gauge GATHERED_BYTES = "roost_raft_pending_apply_bytes", Bytes;
         "Committed entries that this node's followers have gathered to apply together, bounded by 512 KiB for each replica."
-    Gauge WAITING_APPENDS = "roost_raft_waiting_appends", Count, by "shard";
+    Gauge WAITING_APPENDS = "roost_raft_pending_appends", Count, by "shard";
         "Append requests that wait at this node's replica of a shard, bounded by 8."
     Counter SNAPSHOTS = "roost_raft_installed_snapshots_total", Count;
         "Snapshots that replicas of this node installed, because the entries that they lacked were purged from the leader's log."
-    Counter REFUSED_SNAPSHOTS = "roost_raft_refused_snapshots_total", Count;
+    Counter REJECTED_SNAPSHOTS = "roost_raft_rejected_snapshots_total", Count;
         "Snapshots that arrived damaged at replicas of this node. They are not used, and are sent again."
     Counter EXPIRED_SNAPSHOTS = "roost_raft_expired_snapshots_total", Count;
-        "Snapshots that this node gave up after a sixth of storage.reclaim_ms and started again at a higher rate. If it keeps rising, raise raft.snapshot_bytes_per_second."
+        "Snapshots that this node gave up after a sixth of storage.purge_deadline_ms and started again at a higher rate. If it keeps rising, raise raft.snapshot_bytes_per_second."
     Counter SENT_SNAPSHOT_BYTES = "roost_raft_sent_snapshot_bytes_total", Bytes;
         "Bytes of snapshots that this node sent, limited by raft.snapshot_bytes_per_second, except for snapshots that timed out at that rate."
     Counter RECEIVED_SNAPSHOT_BYTES = "roost_raft_received_snapshot_bytes_total", Bytes;
@@ -234,15 +230,15 @@ metrics! {
     Gauge PENDING_SYNCS = "roost_storage_pending_syncs", Count;
         "Callers that wait for the next fsync. Bounded, because each replica waits with at most one append and one vote."
     Counter SYNC_STALLS = "roost_storage_sync_stalls_total", Count;
-        "Times that a sync took longer than three times raft.election_ms and the node stopped its heartbeats."
+        "Times that a sync took longer than three times raft.election_timeout_ms and the node stopped its heartbeats."
     Gauge MISSING_FILES = "roost_media_missing_files", Count;
         "Files of users of which this node lacks its copy. It fetches them from the others."
-    Counter FAILED_MOVES = "roost_media_failed_moves_total", Count;
+    Counter FAILED_MOVES = "roost_media_tiering_failures_total", Count;
         "Times that media.bucket took no files. They stay on the nodes' disks until it does."
     Gauge DISK_FREE_BYTES = "roost_storage_disk_free_bytes", Bytes;
         "Free bytes on the file system of the data directory."
     Gauge DISK_FREE_RATIO = "roost_storage_disk_free_ratio", Count;
-        "Free share of the file system's bytes or inodes, whichever is smaller. Sends are refused below storage.disk_reserve_percent."
+        "Free share of the file system's bytes or inodes, whichever is smaller. Sends are rejected below storage.disk_reserve_percent."
     Gauge BLOCK_CACHE_BYTES = "roost_storage_block_cache_bytes", Bytes;
         "Table-file blocks cached in memory, bounded by the rest of storage.memory_bytes."
     Gauge WRITE_BUFFER_BYTES = "roost_storage_write_buffer_bytes", Bytes;
@@ -251,19 +247,19 @@ metrics! {
         "Size of all files of the write-ahead log, bounded by 256 MiB."
     Gauge DELETED_RANGES = "roost_storage_deleted_ranges", Count;
         "Key ranges whose deleted rows may still be in files, without the ranges being reclaimed at the moment, bounded by 32768."
-    Histogram RECLAIM_LATENCY = "roost_storage_reclaim_latency_seconds", Seconds, in LATENCY_SECONDS;
+    Histogram RECLAIM_LATENCY = "roost_storage_purge_latency_seconds", Seconds, in LATENCY_SECONDS;
         "Duration of one removal of deleted rows from all files."
-    Counter RECLAIMED_RANGES = "roost_storage_reclaimed_ranges_total", Count;
+    Counter RECLAIMED_RANGES = "roost_storage_purged_ranges_total", Count;
         "Key ranges whose deleted rows were removed from all files."
     Counter REWRITTEN_BYTES = "roost_storage_rewritten_bytes_total", Bytes;
         "Bytes of table files that were rewritten to remove deleted rows."
-    Gauge WAITING_RANGES = "roost_storage_waiting_ranges", Count;
+    Gauge WAITING_RANGES = "roost_storage_pending_purge_ranges", Count;
         "Key ranges with deleted rows that cannot be removed until a snapshot ends."
 
     // Router.
     Counter FORWARDS = "roost_router_forwards_total", Count, by "outcome";
         "Requests sent to a shard's leader, by outcome. Each retry counts."
-    Gauge RUNNING_PUMPS = "roost_router_running_pumps", Count;
+    Gauge RUNNING_PUMPS = "roost_router_outbox_relays", Count;
         "Tasks that carry outbox rows to other shards, bounded by twice the number of shards led here times all shards."
     Counter OUTBOX_RETRIES = "roost_router_outbox_retries_total", Count;
         "Failed attempts to carry outbox rows to their destination. They are retried."
@@ -279,7 +275,7 @@ metrics! {
         "Calls of this node that wait for an answer, bounded by 8192 for each other node."
     Gauge SERVED_CALLS = "roost_peer_served_calls", Count, by "lane";
         "Calls of other nodes that this node is answering, bounded by 8192 for each other node."
-    Gauge WAITING_GRANTS = "roost_peer_waiting_grants", Count;
+    Gauge WAITING_GRANTS = "roost_peer_pending_grants", Count;
         "Grants and detaches that wait to be sent, bounded by one for each push and attachment that they answer."
     Counter FAILED_CALLS = "roost_peer_failed_calls_total", Count, by "reason";
         "Calls that got no answer, by reason: unreachable, timed_out, overloaded, too_large, failed."
@@ -295,23 +291,23 @@ metrics! {
         "Attempts to send a text message with a PIN, by result: sent, retried (will be tried again), given_up."
     Histogram TEXT_DELAY = "roost_sms_delay_seconds", Seconds, in DELIVERY_SECONDS;
         "Time from the request for a PIN until the provider has taken its text message."
-    Gauge SENDING_TEXTS = "roost_sms_sending_messages", Count;
+    Gauge SENDING_TEXTS = "roost_sms_in_flight_messages", Count;
         "Text messages that this node is sending to the provider, bounded by 32."
 
     // Webhooks of services.
     Counter WEBHOOK_CALLS = "roost_webhook_calls_total", Count, by "result";
         "Calls of the webhooks of services, by result: done, retried (will be tried again)."
-    Counter REFUSED_REPLIES = "roost_webhook_refused_replies_total", Count;
-        "Replies of webhooks that were not sent, because they were unreadable, answered a reply, or were refused."
+    Counter REJECTED_REPLIES = "roost_webhook_rejected_replies_total", Count;
+        "Replies of webhooks that were not sent, because they were unreadable, answered a reply, or were rejected."
     Gauge CALLING_WEBHOOKS = "roost_webhook_open_calls", Count, by "attempt";
         "Webhooks that this node is calling, by attempt: first, repeated. Each is bounded by 32."
 
     // Wake-ups of devices.
-    Counter WAKES = "roost_push_wakes_total", Count, by "result";
+    Counter WAKES = "roost_push_notifications_total", Count, by "result";
         "Wake-ups by result: sent, retried (will be tried again), invalid_token (the device is not woken any more)."
     Histogram WAKE_DELAY = "roost_push_delay_seconds", Seconds, in DELIVERY_SECONDS;
         "Time from the plan to wake a device until its push service has taken the call."
-    Gauge SENDING_WAKES = "roost_push_sending_wakes", Count, by "service";
+    Gauge SENDING_WAKES = "roost_push_in_flight_notifications", Count, by "service";
         "Wake-ups that this node is sending, for each push service bounded by 32."
 
     // The canary: test messages through each shard.
@@ -334,13 +330,13 @@ metrics! {
     Gauge CONNECTIONS_LIMIT = "roost_node_connections_limit", Count, by "port";
         "Maximum number of connections of a port. It follows from the process's limit of open files and session.sessions_max."
     Counter CLOSED_CONNECTIONS = "roost_node_closed_connections_total", Count, by "reason";
-        "Connections that the node closed, by reason: silent (no valid request in time), crowded_out (not logged in, closed to make room), refused (no room)."
+        "Connections that the node closed, by reason: silent (no valid request in time), crowded_out (not logged in, closed to make room), rejected (no room)."
     Gauge PENDING_LOG_LINES = "roost_node_pending_log_lines", Count;
         "Log lines that wait for the reader of standard error, bounded by 8192."
     Counter DROPPED_LOG_LINES = "roost_node_dropped_log_lines_total", Count;
         "Log lines that were lost because standard error was not read in time, or could not be written."
-    Gauge READY = "roost_node_ready_flag", Count;
+    Gauge READY = "roost_node_ready", Count;
         "1 while the node is ready, else 0."
-    Gauge BOUND = "roost_config_bound_limit", Count, by "bound";
+    Gauge BOUND = "roost_config_limit", Count, by "setting";
         "A bound that is a setting, by its name. Divide the matching gauge by it to see how full it is."
 }

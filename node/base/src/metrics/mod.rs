@@ -63,7 +63,7 @@ impl Exposition {
         Load {
             accepted: events(&ACCEPT_LATENCY),
             delivered: events(&DELIVERY_LATENCY),
-            refused: sum(REFUSED_SENDS.name()) as u64,
+            rejected: sum(REJECTED_SENDS.name()) as u64,
             syncs: events(&SYNC_LATENCY),
             sync_seconds: sum(&format!("{}_sum", SYNC_LATENCY.name())),
             sessions: sum(SESSIONS.name()) as u64,
@@ -134,4 +134,6 @@ fn describe(recorder: &dyn Recorder) {
             _ => recorder.describe_histogram(name, Some(metric.unit), help),
         }
     }
+    // An alert fires on the first mismatch, so that series must start at 0 too.
+    ::metrics::with_local_recorder(recorder, || CONSISTENCY_CHECKS.of("mismatch").increment(0));
 }

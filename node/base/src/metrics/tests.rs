@@ -19,7 +19,6 @@ const UNITS: &[&str] = &[
     "frames",
     "rows",
     "ids",
-    "chains",
     "marks",
     "reads",
     "receipts",
@@ -33,13 +32,11 @@ const UNITS: &[&str] = &[
     "replicas",
     "moves",
     "restarts",
-    "code",
     "term",
     "elections",
     "snapshots",
     "appends",
     "ranges",
-    "pumps",
     "retries",
     "callbacks",
     "syncs",
@@ -54,12 +51,16 @@ const UNITS: &[&str] = &[
     "grants",
     "replies",
     "messages",
-    "texts",
-    "wakes",
     "copies",
-    "states",
-    "flag",
     "limit",
+    "acks",
+    "checks",
+    "failures",
+    "notifications",
+    "producers",
+    "ready",
+    "relays",
+    "role",
 ];
 
 /// Every name follows the rule, has a description and is unique.
@@ -126,7 +127,7 @@ fn recorded_is_rendered() {
         ACCEPT_LATENCY.handle().record(0.003);
         QUEUE_ENTRIES.of(ShardId(3)).set(7.0);
         RAFT_TERM.of(ShardId::META).set(2.0);
-        REFUSED_SENDS.of("QUEUE_FULL").increment(1);
+        REJECTED_SENDS.of("QUEUE_FULL").increment(1);
         let mut config = Config::default();
         config.session.sessions_max = 100_000;
         set_bounds(&config);
@@ -137,8 +138,8 @@ fn recorded_is_rendered() {
         "roost_session_accept_latency_seconds_bucket{le=\"0.005\"} 1",
         "roost_shard_queue_entries{shard=\"3\"} 7",
         "roost_raft_current_term{shard=\"meta\"} 2",
-        "roost_session_refused_sends_total{code=\"QUEUE_FULL\"} 1",
-        "roost_config_bound_limit{bound=\"session.sessions_max\"} 100000",
+        "roost_session_rejected_sends_total{code=\"QUEUE_FULL\"} 1",
+        "roost_config_limit{setting=\"session.sessions_max\"} 100000",
         "roost_canary_lost_messages_total 0",
     ] {
         assert!(text.contains(line), "{line} is not in:\n{text}");

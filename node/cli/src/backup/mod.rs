@@ -263,7 +263,7 @@ async fn list(args: &RepositoryArgs) -> Result<Exit, Failure> {
         let (text, value) = match repository.contents(&name).await {
             Ok(contents) => (summary(&contents), output::backup(&name, &contents)),
             Err(error) => {
-                result = Err(Failure::new(Exit::Refused, "some backups cannot be read"));
+                result = Err(Failure::new(Exit::Rejected, "some backups cannot be read"));
                 let error = format!("{error:#}");
                 let value = json!({"name": name.to_string(), "error": error});
                 (
@@ -320,7 +320,7 @@ async fn verify(args: &Selection) -> Result<Exit, Failure> {
                 "cannot be restored"
             };
             result = Err(Failure::new(
-                Exit::Refused,
+                Exit::Rejected,
                 format!("backup {name} {consequence}"),
             ));
         }
@@ -351,6 +351,6 @@ fn failure(error: anyhow::Error) -> Failure {
     match error.downcast::<AdminError>() {
         Ok(error) => error.into(),
         Err(error) if error.is::<config::Error>() => Failure::usage(error.to_string()),
-        Err(error) => Failure::new(Exit::Refused, format!("{error:#}")),
+        Err(error) => Failure::new(Exit::Rejected, format!("{error:#}")),
     }
 }

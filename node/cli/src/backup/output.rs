@@ -3,7 +3,7 @@
 use std::io::{self, Write as _, stdout};
 use std::time::Instant;
 
-use roost_proto::storage::{Contents, FileCopy};
+use roost_proto::storage::{BackupManifest, FileCopy};
 use roost_server::backup::{Name, Plan, Verdict};
 use serde_json::{Map, Value, json};
 
@@ -90,7 +90,7 @@ impl Output {
     }
 }
 
-pub(super) fn backup(name: &Name, contents: &Contents) -> Value {
+pub(super) fn backup(name: &Name, contents: &BackupManifest) -> Value {
     json!({
         "name": name.to_string(),
         "number": name.sequence,
@@ -104,7 +104,7 @@ pub(super) fn backup(name: &Name, contents: &Contents) -> Value {
     })
 }
 
-pub(super) fn summary(contents: &Contents) -> String {
+pub(super) fn summary(contents: &BackupManifest) -> String {
     let text = format!(
         "cluster {}, {} shards with {:.1} MB, {} files with {:.1} MB",
         contents.cluster_id,
@@ -125,7 +125,7 @@ pub(super) fn rate(bytes: u64, began: Instant) -> String {
 }
 
 /// Returns the sizes of the files in this state.
-fn files(contents: &Contents, copy: FileCopy) -> impl Iterator<Item = u64> {
+fn files(contents: &BackupManifest, copy: FileCopy) -> impl Iterator<Item = u64> {
     let files = contents.files.iter();
     files
         .filter(move |file| file.copy() == copy)

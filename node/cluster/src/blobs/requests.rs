@@ -49,24 +49,24 @@ fn perform(blobs: &Blobs, request: MediaRequest) -> io::Result<MediaResponse> {
         }),
         Step::Seal(size) => Ok(MediaResponse {
             stored: size,
-            is_whole: true,
+            is_complete: true,
             digest: blobs.seal(shard, id, size)?.into(),
             ..MediaResponse::default()
         }),
         Step::Read(number) => Ok(MediaResponse {
-            is_whole: true,
+            is_complete: true,
             block: blobs.read(shard, id, number)?.into(),
             ..MediaResponse::default()
         }),
-        Step::Forget(_) => {
+        Step::Delete(_) => {
             blobs.delete(shard, id)?;
             Ok(MediaResponse::default())
         }
-        Step::Look(_) => {
+        Step::Stat(_) => {
             let stored = blobs.look(shard, id)?;
             Ok(MediaResponse {
                 stored: stored.bytes,
-                is_whole: stored.is_whole,
+                is_complete: stored.is_whole,
                 ..MediaResponse::default()
             })
         }

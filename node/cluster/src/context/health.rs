@@ -142,7 +142,7 @@ impl Health {
     /// Warnings for the operator.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let disk = "the disk is below its reserve of bytes or inodes: new messages are refused";
+        let disk = "the disk is below its reserve of bytes or inodes: new messages are rejected";
         let disk = self.disk_low().then(|| disk.to_owned());
         let (noted, rebuild) = (self.noted.lock(), self.rebuild.lock());
         let warnings = disk.iter().chain(noted.values()).chain(&*rebuild);

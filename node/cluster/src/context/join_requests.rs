@@ -25,7 +25,7 @@ struct Newcomer {
     record: NodeRecord,
     asked: Instant,
     /// Why it was not admitted yet.
-    refusal: Option<String>,
+    rejection: Option<String>,
 }
 
 impl Newcomer {
@@ -46,11 +46,11 @@ impl Newcomers {
         let newcomer = waiting.entry(node).or_insert_with(|| Newcomer {
             record: NodeRecord::default(),
             asked,
-            refusal: None,
+            rejection: None,
         });
         (newcomer.record, newcomer.asked) = (record, asked);
-        let refusal = newcomer.refusal.clone();
-        refusal.unwrap_or_else(|| "the cluster is asked to admit it".to_owned())
+        let rejection = newcomer.rejection.clone();
+        rejection.unwrap_or_else(|| "the cluster is asked to admit it".to_owned())
     }
 
     /// The nodes that wait.
@@ -75,13 +75,13 @@ impl Newcomers {
     }
 
     /// Notes the answer for a node: `None` if it was admitted, otherwise the reason.
-    pub fn answer(&self, node: NodeId, refusal: Option<String>) {
+    pub fn answer(&self, node: NodeId, rejection: Option<String>) {
         let mut waiting = self.0.lock();
-        match refusal {
+        match rejection {
             None => drop(waiting.remove(&node)),
             Some(_) => {
                 if let Some(newcomer) = waiting.get_mut(&node) {
-                    newcomer.refusal = refusal;
+                    newcomer.rejection = rejection;
                 }
             }
         }

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use roost_base::auth::{AdminToken, ClusterSecret};
 use roost_base::types::{Invalid, NodeId, ReplicaId, ShardId};
-use roost_proto::storage::{ClusterState, Move, NodeRecord, Recovery, Standing};
-use roost_proto::v1::Restoration;
+use roost_proto::storage::{ClusterState, Move, NodeRecord, NodeState, Recovery};
+use roost_proto::v1::RestoreInfo;
 
 /// The nodes of the cluster and the shards that they hold. The placement only says where to look first; the shard's own
 /// committed membership is authoritative.
@@ -37,12 +37,12 @@ pub struct Placement {
     /// When the newest complete backup was made, milliseconds since the Unix epoch; 0 if there is none.
     pub backup_ms: u64,
     /// The newest restorations from a backup, the oldest first.
-    pub restorations: Vec<Restoration>,
+    pub restorations: Vec<RestoreInfo>,
     replicas: BTreeMap<ShardId, Vec<(ReplicaId, NodeId)>>,
     /// Shards whose replicas may have moved since this state was written.
     outdated: BTreeSet<ShardId>,
     nodes: BTreeMap<NodeId, NodeRecord>,
-    standings: BTreeMap<NodeId, Standing>,
+    standings: BTreeMap<NodeId, NodeState>,
     retired: BTreeSet<NodeId>,
     moves: Vec<Move>,
 }
@@ -68,7 +68,7 @@ impl Placement {
             let record = member.record.clone().unwrap_or_default();
             let id = NodeId::parse(&record.id)?;
             nodes.insert(id, record);
-            standings.insert(id, member.standing());
+            standings.insert(id, member.state());
         }
         let retired = state.retired.iter().map(|id| NodeId::parse(id));
         Ok(Self {
@@ -84,7 +84,7 @@ impl Placement {
             active_level: state.active_level,
             upgraded_ms: state.upgraded_ms,
             backup_ms: state.backup_ms,
-            restorations: state.restorations.clone(),
+            restorations: state.restores.clone(),
             replicas,
             outdated: outdated.map(|shard| ShardId(shard.shard)).collect(),
             nodes,
@@ -114,14 +114,14 @@ impl Placement {
 
     /// What a node is used for. `None` if it does not belong to the cluster.
     #[must_use]
-    pub fn standing(&self, node: NodeId) -> Option<Standing> {
+    pub fn standing(&self, node: NodeId) -> Option<NodeState> {
         self.standings.get(&node).copied()
     }
 
     /// Whether a node once belonged to the cluster and was removed, or its disk counts as lost. It is never admitted again.
     #[must_use]
     pub fn has_left(&self, node: NodeId) -> bool {
-        self.retired.contains(&node) || self.standing(node) == Some(Standing::Lost)
+        self.retired.contains(&node) || self.standing(node) == Some(NodeState::Lost)
     }
 
     /// The moves under way, at most one for each shard.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use roost_base::types::{NodeId, ShardId};
-use roost_proto::storage::{JoinNode, NodeRecord, SetStanding, Standing, command, outcome};
+use roost_proto::storage::{JoinNode, NodeRecord, NodeState, SetNodeState, command, outcome};
 use roost_proto::v1;
 
 use super::loss_analysis::{Loss, losses};
@@ -23,12 +23,12 @@ impl Controller {
         let Ok(id) = NodeId::parse(&record.id) else {
             return;
         };
-        let refusal = self.admit(id, record).await.err();
-        if refusal.is_none() {
+        let rejection = self.admit(id, record).await.err();
+        if rejection.is_none() {
             tracing::info!(node = %id, name = record.name, address = record.peer_address, "a new node joins the cluster");
             self.refresh().await;
         }
-        self.context.newcomers.answer(id, refusal);
+        self.context.newcomers.answer(id, rejection);
     }
 
     async fn admit(&self, id: NodeId, record: &NodeRecord) -> Result<(), String> {
@@ -47,7 +47,7 @@ impl Controller {
         let placement = self.router.placement();
         let mut nodes = placement.nodes().iter();
         let (id, known) = nodes.find(|(id, known)| {
-            let is_there = placement.standing(**id) != Some(Standing::Lost);
+            let is_there = placement.standing(**id) != Some(NodeState::Lost);
             let is_same =
                 (&known.name, &known.peer_address) == (&record.name, &record.peer_address);
             is_there && is_same && known.id != record.id
@@ -86,12 +86,12 @@ impl Controller {
         if !self.context.newcomers.asks_again(newcomer).await {
             return Err(format!("{known}, which may be back"));
         }
-        let lost = SetStanding {
+        let lost = SetNodeState {
             node: former.to_string(),
-            standing: Standing::Lost.into(),
+            state: NodeState::Lost.into(),
             accepts_loss: false,
         };
-        let given_up = change(&self.router, command::Command::SetStanding(lost), TICK).await;
+        let given_up = change(&self.router, command::Command::SetNodeState(lost), TICK).await;
         given_up.map_err(|error| error.message)?;
         tracing::warn!(node = %former, name, "a new disk takes the place of a silent node's, which counts as lost");
         Ok(())
@@ -101,16 +101,16 @@ impl Controller {
 /// Proposes a change of the cluster to the meta shard, and waits for its answer.
 ///
 /// # Errors
-/// The meta shard's refusal, or that it does not answer.
+/// The meta shard's rejection, or that it does not answer.
 pub async fn change(
     router: &Router,
     command: command::Command,
     within: Duration,
 ) -> Result<(), v1::Error> {
-    let answer = router.propose(ShardId::META, command, within).await;
-    let answer = answer.map_err(|error| client_errors::from_router(&error))?;
-    match answer.outcome {
-        Some(outcome::Outcome::Refused(error)) => Err(error),
+    let response = router.propose(ShardId::META, command, within).await;
+    let response = response.map_err(|error| client_errors::from_router(&error))?;
+    match response.outcome {
+        Some(outcome::Outcome::Rejected(error)) => Err(error),
         _ => Ok(()),
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use roost_base::types::{NodeId, ShardId};
 use roost_proto::peer::{Majority, ReadMajority, shard_request, shard_response};
-use roost_proto::storage::Standing;
+use roost_proto::storage::NodeState;
 use roost_state::placement;
 
 use crate::context::Placement;
@@ -75,10 +75,10 @@ async fn majority_without(
 
 fn loss(placement: &Placement, shard: ShardId, node: NodeId, rest: Option<Majority>) -> Loss {
     let is_lost =
-        |(_, at): &(_, NodeId)| *at == node || placement.standing(*at) == Some(Standing::Lost);
+        |(_, at): &(_, NodeId)| *at == node || placement.standing(*at) == Some(NodeState::Lost);
     match rest {
-        Some(rest) if rest.is_left && rest.node_answers => Loss::NothingYet,
-        Some(rest) if rest.is_left => Loss::Nothing,
+        Some(rest) if rest.remains && rest.node_responds => Loss::NothingYet,
+        Some(rest) if rest.remains => Loss::Nothing,
         _ if placement::keeps_majority(placement.replicas(shard), is_lost) => Loss::Unknown,
         _ => Loss::Majority,
     }

@@ -16,7 +16,7 @@ use roost_base::metrics;
 use roost_base::types::{NodeId, ReplicaId, ShardId};
 use roost_proto::peer::{ClockRequest, Request, request, response};
 use roost_proto::storage::{
-    ClusterState, Found, Outcome, Plan, RaiseLevel, UpdateNode, command, outcome,
+    Bootstrap, ClusterState, Outcome, Plan, RaiseLevel, UpdateNode, command, outcome,
 };
 use roost_state::meta::RAISE_AFTER_MS;
 use roost_state::storage::keys::Key;
@@ -50,7 +50,7 @@ pub struct Controller {
     /// Which nodes get their leaderships back.
     recovery: Recovery,
     /// When the last hand-over of each shard failed.
-    refused: BTreeMap<ShardId, Instant>,
+    rejected: BTreeMap<ShardId, Instant>,
     uptime: Uptime,
 }
 
@@ -63,7 +63,7 @@ impl Controller {
             router,
             plan,
             recovery: Recovery::default(),
-            refused: BTreeMap::new(),
+            rejected: BTreeMap::new(),
             uptime: Uptime::default(),
         }
     }
@@ -173,13 +173,13 @@ impl Controller {
             let ask = Request {
                 request: Some(request::Request::Clock(ClockRequest {})),
             };
-            let answer = self
+            let response = self
                 .router
                 .peers
                 .call(*node, Lane::Control, CLOCK_WITHIN, ask)
                 .await
                 .ok()?;
-            let Some(response::Response::Clock(clock)) = answer.response else {
+            let Some(response::Response::Clock(clock)) = response.response else {
                 return None;
             };
             // The clock was read about half a round trip ago, and CLOCK_WITHIN bounds the round trip.
@@ -196,7 +196,7 @@ impl Controller {
             vitals.note(*node, reading, (self.context.wall)());
             self.context
                 .ages
-                .note(*node, clock.store_age.unwrap_or_default());
+                .note(*node, clock.sync_count.unwrap_or_default());
             Some(reading)
         });
         let readings = futures::future::join_all(readings).await;
@@ -243,7 +243,7 @@ impl Controller {
         let recorded =
             value::get::<ClusterState>(view.store().as_ref(), &Key::Cluster(view.home()));
         if let Ok(None) = recorded {
-            let found = command::Command::Found(Found {
+            let found = command::Command::Bootstrap(Bootstrap {
                 plan: Some(self.plan.clone()),
             });
             // Errors are ignored: the next round tries again, here or at the next leader.
@@ -293,7 +293,7 @@ impl Controller {
         })
     }
 
-    /// Whether a shard has a voter on a node that this node does not know. That node would be refused here.
+    /// Whether a shard has a voter on a node that this node does not know. That node would be rejected here.
     fn lacks_nodes(&self) -> bool {
         let placement = self.router.placement();
         let replicas = self.router.replicas.all();
@@ -311,7 +311,7 @@ impl Controller {
     }
 
     async fn move_leaders(&mut self) {
-        self.refused.retain(|_, at| at.elapsed() < HAND_OVER_AGAIN);
+        self.rejected.retain(|_, at| at.elapsed() < HAND_OVER_AGAIN);
         let mut returned = 0;
         for replica in self.router.replicas.all() {
             if !replica.serves() {
@@ -319,7 +319,7 @@ impl Controller {
             }
             let (shard, sheds) = (replica.shard(), self.sheds(&replica));
             // A leader that accepts no messages has no proposals that another attempt could delay.
-            if !sheds && (returned == RETURNS_MAX || self.refused.contains_key(&shard)) {
+            if !sheds && (returned == RETURNS_MAX || self.rejected.contains_key(&shard)) {
                 continue;
             }
             let Some((id, node)) = self.better_leader(&replica, sheds) else {
@@ -328,7 +328,7 @@ impl Controller {
             returned += usize::from(!sheds);
             let handed = replica.hand_over(&*self.router.peers, node, id).await;
             if handed.is_err() {
-                self.refused.insert(shard, Instant::now());
+                self.rejected.insert(shard, Instant::now());
             }
             tracing::info!(%shard, %node, ok = handed.is_ok(), "leadership handed over");
         }
@@ -337,7 +337,7 @@ impl Controller {
     fn better_leader(&self, replica: &Replica, sheds: bool) -> Option<(ReplicaId, NodeId)> {
         let placement = self.router.placement();
         let leaving = placement.move_of(replica.shard()).map(|known| known.from);
-        // A leader that refuses messages does not wait until another node has been healthy for long.
+        // A leader that rejects messages does not wait until another node has been healthy for long.
         let well = |node: NodeId| {
             if sheds {
                 self.router.replicas.vitals.may_lead(node)

@@ -87,9 +87,9 @@ impl Survey {
 
 fn standing(placement: &Placement, node: NodeId) -> Standing {
     match placement.standing(node) {
-        Some(storage::Standing::Drained) => Standing::Drained,
-        Some(storage::Standing::Leaving) => Standing::Leaving,
-        Some(storage::Standing::Lost) => Standing::Lost,
+        Some(storage::NodeState::Drained) => Standing::Drained,
+        Some(storage::NodeState::Leaving) => Standing::Leaving,
+        Some(storage::NodeState::Lost) => Standing::Lost,
         _ => Standing::Serving,
     }
 }
@@ -126,7 +126,7 @@ impl Controller {
             .into_iter()
             .map(|planned| planned.shard)
             .collect();
-        let under_way = placement.moves().iter().filter(|order| !order.withdrawn);
+        let under_way = placement.moves().iter().filter(|order| !order.cancelled);
         for order in under_way.filter(|order| vain.contains(&ShardId(order.shard))) {
             let cancel = CancelMove {
                 shard: order.shard,
@@ -190,9 +190,9 @@ async fn has_no_files(router: &Router, placement: &Placement, node: NodeId) -> b
     let clock = Request {
         request: Some(request::Request::Clock(ClockRequest {})),
     };
-    let answer = router.peers.call(node, Lane::Control, ASK_WITHIN, clock);
-    let answer = answer.await.ok().and_then(|answer| answer.response);
-    matches!(answer, Some(response::Response::Clock(clock)) if !clock.has_files)
+    let response = router.peers.call(node, Lane::Control, ASK_WITHIN, clock);
+    let response = response.await.ok().and_then(|response| response.response);
+    matches!(response, Some(response::Response::Clock(clock)) if !clock.has_files)
 }
 
 /// The order of a move. `None` while the store of its target is not known.
@@ -210,7 +210,7 @@ pub fn start(placement: &Placement, planned: &Move, reason: Reason) -> Option<St
         from: planned.from.map_or(0, |from| from.0),
         node: target.id.clone(),
         reason: reason.to_owned(),
-        store: target.store_age?.store,
+        store: target.sync_count?.store,
     })
 }
 
@@ -249,7 +249,7 @@ mod tests {
     use super::*;
     use crate::testing::{Script, node, router};
 
-    /// A node that left was restarted, and counted as gone. The only copies of its files were refused with it.
+    /// A node that left was restarted, and counted as gone. The only copies of its files were rejected with it.
     #[tokio::test(start_paused = true)]
     async fn a_node_that_does_not_answer_may_still_have_files() {
         let clock = |has_files| {
@@ -260,19 +260,19 @@ mod tests {
             let response = Some(response::Response::Clock(clock));
             Some(Response { response })
         };
-        for (answer, standing, may_go) in [
-            (clock(false), storage::Standing::Leaving, true),
-            (clock(true), storage::Standing::Leaving, false),
-            (None, storage::Standing::Leaving, false),
-            (None, storage::Standing::Lost, true),
+        for (reply, node_state, may_go) in [
+            (clock(false), storage::NodeState::Leaving, true),
+            (clock(true), storage::NodeState::Leaving, false),
+            (None, storage::NodeState::Leaving, false),
+            (None, storage::NodeState::Lost, true),
         ] {
-            let script = Arc::new(Script::new(move |_, _| answer.clone()));
+            let script = Arc::new(Script::new(move |_, _| reply.clone()));
             let member = Member {
                 record: Some(NodeRecord {
                     id: node(2).to_string(),
                     ..NodeRecord::default()
                 }),
-                standing: standing.into(),
+                state: node_state.into(),
             };
             let state = ClusterState {
                 nodes: vec![member],
@@ -280,7 +280,7 @@ mod tests {
             };
             let placement = Placement::from_state(&state).unwrap();
             let gone = has_no_files(&router(&script), &placement, node(2)).await;
-            assert_eq!(gone, may_go, "{standing:?}");
+            assert_eq!(gone, may_go, "{node_state:?}");
         }
     }
 }

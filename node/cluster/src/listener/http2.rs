@@ -111,7 +111,7 @@ impl Http2 {
     ) -> io::Result<Option<TlsStream<TcpStream>>> {
         let mut first = [0];
         if stream.peek(&mut first).await? > 0 && first != [HANDSHAKE] {
-            self.refuse(stream).await;
+            self.reject(stream).await;
             return Ok(None);
         }
         tls.accept(stream).await.map(Some)
@@ -119,14 +119,14 @@ impl Http2 {
 
     /// Answers every request of a connection without TLS with the reason, because the client would only report an alert that
     /// it cannot decode.
-    async fn refuse(&self, stream: TcpStream) {
-        let refuse = service_fn(async |_: Request<Incoming>| {
+    async fn reject(&self, stream: TcpStream) {
+        let reject = service_fn(async |_: Request<Incoming>| {
             let reason = "this port needs TLS: write https:// before its address";
             let status = Status::failed_precondition(reason);
             Ok::<_, Infallible>(status.into_http::<tonic::body::Body>())
         });
-        let refused = self.builder.serve_connection(TokioIo::new(stream), refuse);
-        if let Err(error) = refused.await {
+        let rejected = self.builder.serve_connection(TokioIo::new(stream), reject);
+        if let Err(error) = rejected.await {
             tracing::debug!(%error, "a connection without TLS broke");
         }
     }

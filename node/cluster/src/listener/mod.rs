@@ -262,7 +262,7 @@ impl Listener {
         self.socket.local_addr()
     }
 
-    /// Accepts connections until `stopped`. Later connections are refused at once. `serve` returns the future that
+    /// Accepts connections until `stopped`. Later connections are rejected at once. `serve` returns the future that
     /// serves a connection; it is spawned as one of `tasks`.
     pub async fn accept<F>(
         self,
@@ -355,7 +355,7 @@ impl Admission {
     /// Counts a new connection, if there is room or room can be made.
     async fn admit(self: &Arc<Self>, address: IpAddr) -> Option<ConnectionPermit> {
         if !self.make_room().await {
-            self.count_crowded("refused");
+            self.count_crowded("rejected");
             return None;
         }
         let mut connections = self.connections.lock();

@@ -125,20 +125,20 @@ where
             let _permit = permit;
             let Some((open, answering)) = answering else {
                 let status = overloaded("this connection has too many open requests");
-                return Ok(refusal(is_call, status, StatusCode::TOO_MANY_REQUESTS));
+                return Ok(rejection(is_call, status, StatusCode::TOO_MANY_REQUESTS));
             };
             let mut answering = pin!(answering);
-            let answer = match timeout(ANSWER_WITHIN, answering.as_mut()).await {
-                Ok(answer) => answer?,
+            let response = match timeout(ANSWER_WITHIN, answering.as_mut()).await {
+                Ok(response) => response?,
                 Err(_) if client.is_known() => answering.await?,
                 Err(_) => {
                     let why = "the request was not complete in time";
                     let status = Status::deadline_exceeded(why);
-                    return Ok(refusal(is_call, status, StatusCode::REQUEST_TIMEOUT));
+                    return Ok(rejection(is_call, status, StatusCode::REQUEST_TIMEOUT));
                 }
             };
             let request = Some(open);
-            Ok(answer.map(|body| Answer {
+            Ok(response.map(|body| Answer {
                 body,
                 request,
                 is_call,
@@ -165,13 +165,13 @@ fn is_call<B>(request: &Request<B>) -> bool {
 }
 
 /// What a client gets in place of an answer: clients of gRPC look only at its own status, others at that of HTTP.
-fn refusal(is_call: bool, status: Status, code: StatusCode) -> Response<Answer> {
-    let mut answer = status.into_http();
+fn rejection(is_call: bool, status: Status, code: StatusCode) -> Response<Answer> {
+    let mut response = status.into_http();
     if !is_call {
-        *answer.status_mut() = code;
-        answer.headers_mut().insert(RETRY_AFTER, 1.into());
+        *response.status_mut() = code;
+        response.headers_mut().insert(RETRY_AFTER, 1.into());
     }
-    answer.map(|body| Answer {
+    response.map(|body| Answer {
         body,
         request: None,
         is_call,

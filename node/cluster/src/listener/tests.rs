@@ -46,8 +46,8 @@ async fn connect(address: SocketAddr) -> TcpStream {
 
 async fn say(stream: &mut TcpStream, byte: u8) {
     stream.write_u8(byte).await.unwrap();
-    let answer = timeout(LIMIT, stream.read_u8()).await;
-    assert_eq!(answer.expect("an answer in time").unwrap(), byte);
+    let response = timeout(LIMIT, stream.read_u8()).await;
+    assert_eq!(response.expect("an answer in time").unwrap(), byte);
 }
 
 async fn is_closed(mut stream: TcpStream) {
@@ -153,7 +153,7 @@ async fn the_rest_of_a_strangers_request_must_come_soon_and_be_small() {
     };
     let routes = axum::Router::new().route("/{path}", post(read));
     let (listener, _) = listen(1, LIMIT);
-    let answer = async |path: &str, parts: usize, rest: Duration| {
+    let response = async |path: &str, parts: usize, rest: Duration| {
         let permit = listener
             .admission
             .admit([192, 0, 2, 1].into())
@@ -175,16 +175,16 @@ async fn the_rest_of_a_strangers_request_must_come_soon_and_be_small() {
         status
     };
     let (soon, late) = (Duration::from_secs(20), Duration::from_secs(40));
-    assert_eq!(answer("/stranger", 6, soon).await, StatusCode::OK);
+    assert_eq!(response("/stranger", 6, soon).await, StatusCode::OK);
     assert_eq!(
-        answer("/stranger", 6, late).await,
+        response("/stranger", 6, late).await,
         StatusCode::REQUEST_TIMEOUT
     );
     assert_eq!(
-        answer("/stranger", 8, soon).await,
+        response("/stranger", 8, soon).await,
         StatusCode::PAYLOAD_TOO_LARGE
     );
-    assert_eq!(answer("/known", 100, late).await, StatusCode::OK);
+    assert_eq!(response("/known", 100, late).await, StatusCode::OK);
 }
 
 fn proxies(trusted: &str, forwarding: Forwarding) -> Proxies {

@@ -51,7 +51,7 @@ impl Callee {
         bounds: &LinkLimits,
         closed: CancellationToken,
     ) -> (Self, FrameQueue) {
-        // Bounded by `open_calls_max`: a reply holds its call's permit until it is sent. A refusal for too many
+        // Bounded by `open_calls_max`: a reply holds its call's permit until it is sent. A rejection for too many
         // calls has no permit here, but its caller holds one.
         let (outgoing, queue) = mpsc::unbounded_channel();
         // Bounded by the windows of the link's attachments, as many as each shard takes.
@@ -106,17 +106,19 @@ impl Callee {
                 let number = attach.attachment;
                 self.attaching.lock().insert(number, false);
                 let pushes = self.pushes.clone();
-                let answer = self.service.attach(self.from, self.link, pushes, attach);
+                let response = self.service.attach(self.from, self.link, pushes, attach);
                 let callee = self.clone();
                 tokio::spawn(async move {
-                    callee.answer(call.id, deadline, answer, credit).await;
+                    callee.answer(call.id, deadline, response, credit).await;
                     callee.settle_attachment(number);
                 });
             }
             Some(_) => {
-                let answer = self.service.call(self.from, request);
+                let response = self.service.call(self.from, request);
                 let callee = self.clone();
-                tokio::spawn(async move { callee.answer(call.id, deadline, answer, credit).await });
+                tokio::spawn(
+                    async move { callee.answer(call.id, deadline, response, credit).await },
+                );
             }
             None => self.reply(
                 call.id,
@@ -134,11 +136,11 @@ impl Callee {
         &self,
         id: u64,
         deadline: Duration,
-        answer: BoxFuture<'static, Response>,
+        reply: BoxFuture<'static, Response>,
         credit: Permit,
     ) {
         let _served = GaugeGuard::new(&self.served);
-        if let Ok(response) = tokio::time::timeout(deadline, answer).await {
+        if let Ok(response) = tokio::time::timeout(deadline, reply).await {
             self.reply(id, response, Credit::Reply(credit));
         }
     }

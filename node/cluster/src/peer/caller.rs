@@ -75,11 +75,11 @@ impl Caller {
         if encoded_len(&call) > MESSAGE_BYTES_MAX {
             return Err(Error::TooLarge(self.node));
         }
-        let (answer, answered) = oneshot::channel();
+        let (reply, answered) = oneshot::channel();
         // The message is sent only while this `Arc` lives. It is dropped with this future, so a caller that stops
         // waiting also cancels the message.
         let credit = Arc::new(credit);
-        let _open_call = self.open_call(id, answer)?;
+        let _open_call = self.open_call(id, reply)?;
         self.send(call, Credit::Call(Arc::clone(&credit)));
         match tokio::time::timeout(deadline, answered).await {
             Ok(Ok(response)) => Ok(response),
@@ -145,10 +145,14 @@ impl Caller {
         drop(open);
     }
 
-    fn open_call(&self, id: u64, answer: oneshot::Sender<Response>) -> Result<OpenCall<'_>, Error> {
+    fn open_call(
+        &self,
+        id: u64,
+        response: oneshot::Sender<Response>,
+    ) -> Result<OpenCall<'_>, Error> {
         let mut open = self.open.lock();
         let open = open.as_mut().ok_or(Error::Unreachable(self.node))?;
-        open.calls.insert(id, answer);
+        open.calls.insert(id, response);
         Ok(OpenCall { caller: self, id })
     }
 
@@ -199,7 +203,7 @@ impl Drop for OpenCall<'_> {
     }
 }
 
-/// An attachment that is ended on drop, because its caller stopped waiting or the node refused it.
+/// An attachment that is ended on drop, because its caller stopped waiting or the node rejected it.
 pub(super) struct OpenAttachment {
     caller: Option<Arc<Caller>>,
     number: u64,

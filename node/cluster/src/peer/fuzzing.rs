@@ -38,12 +38,12 @@ pub async fn peer_frame(frame: Frame, service: Arc<dyn Service>) -> Vec<Frame> {
     drop(attachment);
 
     let link = LinkId(LinkId::FIRST_FROM_OTHERS);
-    let (callee, answers) = Callee::new(node, Lane::Traffic, link, service, &limits, closed);
+    let (callee, responses) = Callee::new(node, Lane::Traffic, link, service, &limits, closed);
     // The link stays open after the frame, until every task has had a turn.
     let (end, ended) = futures::channel::oneshot::channel::<()>();
     let frames = stream::iter([frame]).chain(stream::once(ended).filter_map(async |_| None));
     let running = tokio::spawn(callee.run(Box::pin(frames)));
-    let collecting = tokio::spawn(answers.collect::<Vec<Frame>>());
+    let collecting = tokio::spawn(responses.collect::<Vec<Frame>>());
     for _ in 0..4 {
         tokio::task::yield_now().await;
     }

@@ -111,13 +111,13 @@ impl Dialer {
         let opening = self.open_at(address, node, lane, frames);
         match tokio::time::timeout(OPEN_TIMEOUT, opening).await {
             Ok(Ok(stream)) => Ok(stream),
-            Ok(Err(FoundingError::Refused { address, reason })) => {
-                Err(DialError::Refused { address, reason })
+            Ok(Err(FoundingError::Rejected { address, reason })) => {
+                Err(DialError::Rejected { address, reason })
             }
             Ok(Err(FoundingError::NoConnection { address, reason })) => {
                 Err(DialError::NoConnection { address, reason })
             }
-            Ok(Err(FoundingError::Stranger { address })) => Err(DialError::Refused {
+            Ok(Err(FoundingError::Stranger { address })) => Err(DialError::Rejected {
                 address,
                 reason: STRANGER.to_owned(),
             }),
@@ -142,7 +142,7 @@ impl Dialer {
             Lane::Traffic => client.traffic(request).await,
             Lane::Bulk => client.bulk(request).await,
         };
-        let frames = answered.map_err(refused(address))?.into_inner();
+        let frames = answered.map_err(rejected(address))?.into_inner();
         let frames = frames.inspect_err(move |status| log_end(node, lane, status));
         // The connection closes when its client is dropped, so the stream owns the client.
         Ok(frames
@@ -150,7 +150,7 @@ impl Dialer {
             .boxed())
     }
 
-    /// Connects to a node. Another node may listen at its address by now, and is refused.
+    /// Connects to a node. Another node may listen at its address by now, and is rejected.
     pub(super) async fn connect(
         &self,
         address: &str,
@@ -167,7 +167,7 @@ impl Dialer {
     pub(super) fn request<S>(&self, wanted: NodeId, frames: S) -> Request<S> {
         let mut request = Request::new(frames);
         let metadata = request.metadata_mut();
-        // The id is hexadecimal digits and dashes, so the conversion succeeds. The other node refuses any other id.
+        // The id is hexadecimal digits and dashes, so the conversion succeeds. The other node rejects any other id.
         if let Ok(cluster) = MetadataValue::try_from(&self.cluster_id) {
             metadata.insert(CLUSTER, cluster);
         }
@@ -217,8 +217,8 @@ pub enum FoundingError {
         reason: String,
     },
     /// The address answered with an error.
-    #[error("{address} refuses: {reason}")]
-    Refused {
+    #[error("{address} rejects: {reason}")]
+    Rejected {
         /// The address that was dialled.
         address: String,
         /// The other node's reason.
@@ -238,8 +238,8 @@ pub async fn introduce(
 ) -> Result<Introduction, FoundingError> {
     within(address, limit, async {
         let mut client = connect(&endpoint(address)?, tls, address, None).await?;
-        let answer = client.introduce(introduction).await;
-        Ok(answer.map_err(refused(address))?.into_inner())
+        let response = client.introduce(introduction).await;
+        Ok(response.map_err(rejected(address))?.into_inner())
     })
     .await
 }
@@ -324,7 +324,7 @@ impl Service<Uri> for Connector {
     }
 }
 
-/// Whether one end refused the other's certificate, but not because of the node that it names.
+/// Whether one end rejected the other's certificate, but not because of the node that it names.
 fn is_of_stranger(error: &(dyn std::error::Error + 'static)) -> bool {
     use AlertDescription::{BadCertificate, DecryptError, UnknownCA};
     use CertificateError::{NotValidForName, NotValidForNameContext};
@@ -363,9 +363,9 @@ fn no_connection(address: &str, reason: impl ToString) -> FoundingError {
     }
 }
 
-fn refused(address: &str) -> impl Fn(Status) -> FoundingError {
+fn rejected(address: &str) -> impl Fn(Status) -> FoundingError {
     let address = address.to_owned();
-    move |status| FoundingError::Refused {
+    move |status| FoundingError::Rejected {
         address: address.clone(),
         reason: status.message().to_owned(),
     }

@@ -60,9 +60,9 @@ pub enum DialError {
         /// The transport's reason.
         reason: String,
     },
-    /// The node at the address refuses the link.
-    #[error("{address} refuses the link: {reason}")]
-    Refused {
+    /// The node at the address rejects the link.
+    #[error("{address} rejects the link: {reason}")]
+    Rejected {
         /// The address that was dialled.
         address: String,
         /// The other node's reason.
@@ -167,9 +167,9 @@ impl Links {
         let link = self.link(me, lane);
         let _credit = link.credits.take(&request).ok_or(Error::Overloaded(me))?;
         let _open_call = GaugeGuard::new(&link.open_calls);
-        let answer = tokio::time::timeout(deadline, service.call(me, request));
-        match self.0.shutdown.run_until_cancelled(answer).await {
-            Some(answer) => answer.map_err(|_| Error::TimedOut(me)),
+        let response = tokio::time::timeout(deadline, service.call(me, request));
+        match self.0.shutdown.run_until_cancelled(response).await {
+            Some(response) => response.map_err(|_| Error::TimedOut(me)),
             None => Err(Error::Unreachable(me)),
         }
     }
@@ -205,14 +205,14 @@ impl Peers for Links {
         request: Request,
     ) -> BoxFuture<'_, Result<Response, Error>> {
         Box::pin(async move {
-            let answer = match self.0.here.get().filter(|_| node == self.0.me) {
+            let reply = match self.0.here.get().filter(|_| node == self.0.me) {
                 Some(here) => self.ask_here(here.as_ref(), lane, deadline, request).await,
                 None => {
                     let asked = self.ask(node, lane, deadline, request, |_| Ok(())).await;
                     asked.map(|((), response)| response)
                 }
             };
-            answer.inspect_err(count_failure)
+            reply.inspect_err(count_failure)
         })
     }
 

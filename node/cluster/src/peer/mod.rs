@@ -151,7 +151,7 @@ pub trait Peers: Send + Sync + 'static {
         request: Request,
     ) -> BoxFuture<'_, Result<Response, Error>>;
 
-    /// Attaches at a node. Pushes go to `pushes` until the node refuses, [`Peers::detach`] is called, or the link breaks. The
+    /// Attaches at a node. Pushes go to `pushes` until the node rejects, [`Peers::detach`] is called, or the link breaks. The
     /// implementation sets `request.attachment` to a number that is unique on the link, and returns it as the [`AttachmentId`].
     /// A push may arrive before the answer. If no answer comes, or the caller drops the future, the attachment is ended again.
     fn attach(
@@ -169,7 +169,7 @@ pub trait Peers: Send + Sync + 'static {
     fn detach(&self, node: NodeId, detach: Detach);
 
     /// The nodes whose control link broke or never opened, and that could not be dialled since. If only the process died,
-    /// the node is listed at once, because its host resets the link and refuses new connections. If the host or the network
+    /// the node is listed at once, because its host resets the link and rejects new connections. If the host or the network
     /// failed, the node is listed when a dial times out. A listed node is not certainly dead: it may still reach this one.
     fn lost(&self) -> watch::Receiver<BTreeSet<NodeId>>;
 }

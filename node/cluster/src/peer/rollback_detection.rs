@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use roost_base::types::NodeId;
-use roost_proto::storage::{Number, StoreAge};
+use roost_proto::storage::{Number, SyncCount};
 use roost_state::storage::keys::Key;
 use roost_state::storage::{Error, Store, value};
 
@@ -21,9 +21,9 @@ use roost_state::storage::{Error, Store, value};
 pub struct StoreAges {
     store: Arc<dyn Store>,
     /// This node's count after the first sync of this process.
-    opened: StoreAge,
+    opened: SyncCount,
     /// One count for each other node.
-    others: Mutex<BTreeMap<NodeId, StoreAge>>,
+    others: Mutex<BTreeMap<NodeId, SyncCount>>,
 }
 
 impl StoreAges {
@@ -32,7 +32,7 @@ impl StoreAges {
     /// # Errors
     /// Errors of the store.
     pub fn new(id: u64, instance: u64, store: Arc<dyn Store>) -> Result<Self, Error> {
-        let opened = StoreAge {
+        let opened = SyncCount {
             store: id,
             instance,
             syncs: last_sync(&*store)?,
@@ -46,16 +46,16 @@ impl StoreAges {
 
     /// This node's count when the process opened the store. Other nodes check this one.
     #[must_use]
-    pub fn opened(&self) -> StoreAge {
+    pub fn opened(&self) -> SyncCount {
         self.opened
     }
 
     /// This node's current count. Other nodes remember this one.
     #[must_use]
-    pub fn now(&self) -> StoreAge {
+    pub fn now(&self) -> SyncCount {
         // Errors are ignored here: damage to this row is detected at the next start.
         let last = last_sync(&*self.store).unwrap_or_default();
-        StoreAge {
+        SyncCount {
             // The last sync may still be running: a sync writes its own number first.
             syncs: last.saturating_sub(1),
             ..self.opened
@@ -63,7 +63,7 @@ impl StoreAges {
     }
 
     /// Notes the sync count that another node reported. A late report of an earlier process is ignored.
-    pub fn note(&self, node: NodeId, age: StoreAge) {
+    pub fn note(&self, node: NodeId, age: SyncCount) {
         let mut others = self.others.lock();
         let known = others.entry(node).or_default();
         if age.store != known.store || age.syncs > known.syncs {
@@ -73,7 +73,7 @@ impl StoreAges {
 
     /// The last known count of another node's store, or the default if none is known.
     #[must_use]
-    pub fn remembered(&self, node: NodeId) -> StoreAge {
+    pub fn remembered(&self, node: NodeId) -> SyncCount {
         self.others.lock().get(&node).copied().unwrap_or_default()
     }
 
@@ -81,7 +81,7 @@ impl StoreAges {
     ///
     /// # Errors
     /// The reason, as text for the logs of both nodes.
-    pub fn check(&self, node: NodeId, opened: StoreAge) -> Result<(), String> {
+    pub fn check(&self, node: NodeId, opened: SyncCount) -> Result<(), String> {
         compare(opened, self.remembered(node))
     }
 
@@ -89,7 +89,7 @@ impl StoreAges {
     ///
     /// # Errors
     /// [`Error::Corrupt`] if the store is an old copy.
-    pub fn check_own(&self, remembered: StoreAge) -> Result<(), Error> {
+    pub fn check_own(&self, remembered: SyncCount) -> Result<(), Error> {
         compare(self.opened, remembered).map_err(|detail| Error::Corrupt {
             what: "store",
             detail,
@@ -105,7 +105,7 @@ fn last_sync(store: &dyn Store) -> Result<u64, Error> {
 
 /// Compares the count at opening with the remembered one. A process that is already known may open more links at any
 /// time, so only a new process on the same store is checked.
-fn compare(opened: StoreAge, remembered: StoreAge) -> Result<(), String> {
+fn compare(opened: SyncCount, remembered: SyncCount) -> Result<(), String> {
     let is_next = opened.store == remembered.store && opened.instance != remembered.instance;
     if is_next && opened.syncs <= remembered.syncs {
         return Err(format!(
@@ -137,7 +137,7 @@ mod tests {
     /// Regression: a virtual machine that was rolled back joined again unnoticed, and voted without the votes and
     /// entries that it had lost.
     #[test]
-    fn a_store_that_repeats_a_sync_is_refused() {
+    fn a_store_that_repeats_a_sync_is_rejected() {
         let node = NodeId::from_random([1; 16]);
         let peer = process(9, 1, 0);
         assert_eq!(peer.check(node, process(7, 1, 5).opened()), Ok(()));

@@ -15,7 +15,7 @@ use roost_base::versions::{PEER_WIRE, PEER_WIRE_MIN};
 use roost_proto::peer::peer_server::{Peer, PeerServer};
 use roost_proto::peer::{Frame, Introduction};
 use roost_proto::status::is_malformed;
-use roost_proto::storage::StoreAge;
+use roost_proto::storage::SyncCount;
 use rustls::ServerConfig;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
@@ -47,8 +47,8 @@ pub trait Doorkeeper: Send + Sync + 'static {
     fn check_stores(
         &self,
         node: NodeId,
-        opened: StoreAge,
-        remembered: StoreAge,
+        opened: SyncCount,
+        remembered: SyncCount,
     ) -> Result<(), String>;
 
     /// Answers the introduction of a node with this node's own.
@@ -68,7 +68,7 @@ struct Inner {
 }
 
 impl Server {
-    /// A server that refuses links until [`Server::serve`]. Cancelling `shutdown` closes all of them.
+    /// A server that rejects links until [`Server::serve`]. Cancelling `shutdown` closes all of them.
     #[must_use]
     pub fn new(
         doorkeeper: Arc<dyn Doorkeeper>,
@@ -125,9 +125,9 @@ impl Server {
             &self.0.bounds,
             self.0.shutdown.child_token(),
         );
-        let (incoming, refusal) = decoded(from, request.into_inner());
+        let (incoming, rejection) = decoded(from, request.into_inner());
         tokio::spawn(callee.run(incoming));
-        Ok(Response::new(frames.map(Ok).chain(refusal).boxed()))
+        Ok(Response::new(frames.map(Ok).chain(rejection).boxed()))
     }
 
     /// Checks the metadata of a new link.
@@ -147,7 +147,7 @@ impl Server {
             let value = request.metadata().get_bin(key);
             let value = value.and_then(|value| value.to_bytes().ok());
             value
-                .and_then(|value| StoreAge::decode(value).ok())
+                .and_then(|value| SyncCount::decode(value).ok())
                 .ok_or_else(|| format!("the metadata {key} is missing or invalid"))
         };
         let wire = number(VERSION)?;
@@ -187,8 +187,8 @@ impl Peer for Server {
     ) -> Result<Response<Introduction>, Status> {
         let from = caller(&request)?;
         Connection::of(request.extensions()).trust();
-        let answer = self.0.doorkeeper.introduce(from, request.into_inner());
-        Ok(Response::new(answer))
+        let response = self.0.doorkeeper.introduce(from, request.into_inner());
+        Ok(Response::new(response))
     }
 
     async fn control(
@@ -223,22 +223,22 @@ fn decoded(
     impl Stream<Item = Result<Frame, Status>>,
 ) {
     static MALFORMED: Throttle = Throttle::new();
-    let (refuse, refused) = oneshot::channel();
-    let frames = frames.scan(Some(refuse), move |refuse, frame| {
+    let (reject, rejected) = oneshot::channel();
+    let frames = frames.scan(Some(reject), move |reject, frame| {
         if frame.as_ref().is_err_and(is_malformed) {
             if let Some(frames) = MALFORMED.count() {
                 tracing::warn!(node = %from, frames, "nodes sent frames that cannot be decoded");
             }
-            let refusal = Status::invalid_argument("a frame cannot be decoded");
+            let rejection = Status::invalid_argument("a frame cannot be decoded");
             // Fails if the link has closed.
-            let _ = refuse.take().map(|refuse| refuse.send(Err(refusal)));
+            let _ = reject.take().map(|reject| reject.send(Err(rejection)));
         }
         std::future::ready(frame.ok())
     });
-    let refused = refused.into_stream();
+    let rejected = rejected.into_stream();
     (
         frames,
-        refused.filter_map(|refusal| std::future::ready(refusal.ok())),
+        rejected.filter_map(|rejection| std::future::ready(rejection.ok())),
     )
 }
 

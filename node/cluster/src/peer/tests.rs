@@ -19,7 +19,7 @@ use roost_proto::peer::raft_request::Body;
 use roost_proto::peer::request::Request as Asked;
 use roost_proto::peer::response::Response as Answer;
 use roost_proto::peer::{Ended, Frame, Introduction, Message, RaftRequest, RaftResponse, push};
-use roost_proto::storage::StoreAge;
+use roost_proto::storage::SyncCount;
 use roost_proto::v1::Entries;
 use roost_state::storage::memory::MemoryStore;
 use tokio::net::TcpListener;
@@ -152,8 +152,8 @@ impl Doorkeeper for Fake {
         }
     }
 
-    fn check_stores(&self, _: NodeId, _: StoreAge, remembered: StoreAge) -> Result<(), String> {
-        if remembered == StoreAge::default() {
+    fn check_stores(&self, _: NodeId, _: SyncCount, remembered: SyncCount) -> Result<(), String> {
+        if remembered == SyncCount::default() {
             Ok(())
         } else {
             Err("an old copy".to_owned())
@@ -287,9 +287,9 @@ async fn calls_are_answered_in_few_frames_and_started_in_order() {
     let _guard = ::metrics::set_default_local_recorder(&recorder);
     let (fake, listening, links) = pair().await;
     let wanted: Vec<u64> = (100..1100).collect();
-    let answers = join_all(wanted.iter().map(|&replica| call(&links, replica))).await;
-    for (replica, answer) in wanted.iter().zip(answers) {
-        assert_eq!(answer.expect("answered"), echo(*replica));
+    let responses = join_all(wanted.iter().map(|&replica| call(&links, replica))).await;
+    for (replica, response) in wanted.iter().zip(responses) {
+        assert_eq!(response.expect("answered"), echo(*replica));
     }
     assert_eq!(*fake.seen.lock(), wanted, "started in the order sent");
     let text = recorder.handle().render();
@@ -343,8 +343,8 @@ async fn a_broken_link_fails_its_calls_at_once_and_ends_its_attachments() {
         }
         listening.stop().await;
     };
-    let (answer, ()) = tokio::join!(call(&links, NEVER), stop);
-    assert_eq!(answer, Err(Error::Unreachable(node(2))));
+    let (response, ()) = tokio::join!(call(&links, NEVER), stop);
+    assert_eq!(response, Err(Error::Unreachable(node(2))));
     assert!(started.elapsed() < LONG / 2, "not by the deadline");
     assert!(pushed.next().await.is_none(), "the attachment has ended");
     assert_eq!(events.recv().await.as_deref(), Some("closed"));
@@ -365,7 +365,7 @@ async fn a_link_is_dialled_again_when_the_server_is_back() {
 
 /// Goal: a node whose process is dead is listed as lost without waiting for a deadline, and is no longer listed after it returns.
 #[tokio::test]
-async fn a_node_that_refuses_connections_is_lost_until_it_returns() {
+async fn a_node_that_rejects_connections_is_lost_until_it_returns() {
     let (fake, listening, links) = pair().await;
     let mut lost = links.lost();
     let asked = links.call(node(2), Lane::Control, LONG, raft(5));
@@ -383,7 +383,7 @@ async fn a_node_that_refuses_connections_is_lost_until_it_returns() {
 }
 
 #[tokio::test]
-async fn another_cluster_is_refused() {
+async fn another_cluster_is_rejected() {
     let (_fake, listening, _) = pair().await;
     let stranger = dial(listening.address, "other", bounds());
     assert_eq!(call(&stranger, 5).await, Err(Error::Unreachable(node(2))));
@@ -400,10 +400,10 @@ async fn without_the_token_there_is_no_link_and_no_answer() {
     for stranger in [trust_with("another token", 1), ahead] {
         let links = dial_with(stranger.clone(), listening.address, CLUSTER, bounds());
         assert_eq!(call(&links, 5).await, Err(Error::Unreachable(node(2))));
-        let answer = introduce(&stranger.client, &address, LONG, Introduction::default()).await;
+        let response = introduce(&stranger.client, &address, LONG, Introduction::default()).await;
         assert!(
-            matches!(answer, Err(grpc::FoundingError::Stranger { .. })),
-            "{answer:?}"
+            matches!(response, Err(grpc::FoundingError::Stranger { .. })),
+            "{response:?}"
         );
     }
     listening.stop().await;
@@ -415,9 +415,9 @@ async fn without_encryption_there_is_no_answer() {
     let (_fake, listening, _) = pair().await;
     let client = PeerClient::connect(format!("http://{}", listening.address)).await;
     let mut client = client.expect("connected");
-    let answer = client.introduce(Introduction::default()).await;
-    let refused = answer.expect_err("refused");
-    assert!(refused.message().contains("needs TLS"), "{refused}");
+    let response = client.introduce(Introduction::default()).await;
+    let rejected = response.expect_err("rejected");
+    assert!(rejected.message().contains("needs TLS"), "{rejected}");
     listening.stop().await;
 }
 
@@ -500,9 +500,9 @@ async fn a_node_answers_introductions_before_it_serves() {
         shards: 32,
         ..introduction
     };
-    let answer = introduce(&tls, &text, LONG, introduction).await;
-    let answer = answer.expect("introduced");
-    assert_eq!((answer.shards, answer.wire_version), (32, PEER_WIRE));
+    let response = introduce(&tls, &text, LONG, introduction).await;
+    let response = response.expect("introduced");
+    assert_eq!((response.shards, response.wire_version), (32, PEER_WIRE));
 
     let links = dial(address, CLUSTER, bounds());
     assert_eq!(
@@ -559,7 +559,7 @@ async fn over_its_credit_a_caller_is_told_so_on_either_side() {
     assert_eq!(
         *fake.seen.lock(),
         [NEVER, 7],
-        "what was refused was never started"
+        "what was rejected was never started"
     );
     listening.stop().await;
 }
@@ -596,8 +596,8 @@ async fn shards_that_do_not_answer_leave_room_to_others_and_to_raft() {
             let mut asked = attach(silent);
             match futures::poll!(&mut asked) {
                 Poll::Pending => waiting.push(asked),
-                Poll::Ready(refused) => {
-                    assert_eq!(refused, Err(Error::Overloaded(node(2))));
+                Poll::Ready(rejected) => {
+                    assert_eq!(rejected, Err(Error::Overloaded(node(2))));
                     break;
                 }
             }
@@ -613,11 +613,11 @@ async fn pushes_and_grants_travel_until_the_attachment_ends() {
     let (fake, listening, links) = pair().await;
     let mut events = fake.events();
     let (pushes, mut pushed) = push_channel();
-    let (attachment, answer) = links
+    let (attachment, response) = links
         .attach(node(2), LONG, AttachRequest::default(), pushes)
         .await
         .expect("attached");
-    assert_eq!(answer.error, None);
+    assert_eq!(response.error, None);
     events.recv().await;
     for count in 1..=100 {
         fake.push(Push {
@@ -679,10 +679,10 @@ async fn an_attachment_that_nobody_waits_for_is_undone() {
         ..AttachRequest::default()
     };
     let (pushes, mut pushed) = push_channel();
-    let answer = links
+    let response = links
         .attach(node(2), Duration::from_millis(100), request, pushes)
         .await;
-    assert_eq!(answer.expect_err("no answer"), Error::TimedOut(node(2)));
+    assert_eq!(response.expect_err("no answer"), Error::TimedOut(node(2)));
     assert!(pushed.next().await.is_none());
     assert_eq!(events.recv().await.as_deref(), Some("attach "));
     assert_eq!(events.recv().await.as_deref(), Some("detach"));
@@ -724,8 +724,8 @@ async fn a_short_cut_delays_and_a_long_one_breaks() {
             tokio::time::sleep(Network::BREAK_AFTER / 2).await;
             network.heal();
         };
-        let (answer, ()) = tokio::join!(call(&links, 6), heal);
-        assert_eq!(answer, Ok(echo(6)), "late, and not lost");
+        let (response, ()) = tokio::join!(call(&links, 6), heal);
+        assert_eq!(response, Ok(echo(6)), "late, and not lost");
 
         network.cut(from, to);
         let started = Instant::now();
@@ -746,8 +746,8 @@ async fn a_crash_breaks_links_until_the_node_serves_again() {
     let links = network.links(node(1), CancellationToken::new());
     call(&links, 5).await.expect("up");
     let crash = async { network.crash(node(2)) };
-    let (answer, ()) = tokio::join!(call(&links, NEVER), crash);
-    assert_eq!(answer, Err(Error::Unreachable(node(2))));
+    let (response, ()) = tokio::join!(call(&links, NEVER), crash);
+    assert_eq!(response, Err(Error::Unreachable(node(2))));
     network.serve(node(2), fake);
     tokio::time::timeout(LONG, call_until_up(&links))
         .await
@@ -795,7 +795,7 @@ async fn frames_are_bounded_in_messages_and_bytes_and_skip_the_abandoned() {
     let waiting_grants = || {
         let text = recorder.handle().render();
         let mut lines = text.lines();
-        let fill = lines.find_map(|line| line.strip_prefix("roost_peer_waiting_grants "));
+        let fill = lines.find_map(|line| line.strip_prefix("roost_peer_pending_grants "));
         fill.map(str::to_owned)
     };
     let detach = |attachment| Kind::Detach(Detach { attachment });

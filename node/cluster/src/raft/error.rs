@@ -86,7 +86,7 @@ pub(super) fn failure(reason: Reason, message: &str) -> Failure {
 }
 
 /// The answer to a request that cannot be decoded.
-pub(super) fn refused(error: storage::Error) -> Failure {
+pub(super) fn rejected(error: storage::Error) -> Failure {
     failure(Reason::Internal, &error.to_string())
 }
 

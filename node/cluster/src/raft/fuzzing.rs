@@ -51,8 +51,8 @@ pub fn raft_message(bytes: &[u8]) {
     let damaged_bit = bytes.len() * 5 % (message.len() * 8);
     let mut damaged = message.clone();
     damaged[damaged_bit / 8] ^= 1 << (damaged_bit % 8);
-    let refused = decode_message::<Vote>("message", damaged.freeze());
-    assert!(refused.is_err(), "a damaged message is accepted");
+    let rejected = decode_message::<Vote>("message", damaged.freeze());
+    assert!(rejected.is_err(), "a damaged message is accepted");
 
     let message = message.freeze();
     let bytes = message.slice(..bytes.len());
@@ -100,7 +100,7 @@ pub fn raft_messages() -> Vec<Vec<u8>> {
         encode(&VoteRequest { vote, last_log_id }),
         encode(&granted),
         encode(&chunk),
-        encode(&ChunkAnswer::Refused("no room".to_owned())),
+        encode(&ChunkAnswer::Rejected("no room".to_owned())),
     ];
     messages.iter().map(|message| message.to_vec()).collect()
 }
@@ -119,7 +119,7 @@ fn receive(chunk: Chunk) {
     let store = Arc::new(MemoryStore::new());
     let states = States::open(store, ShardId(0), ReplicaId(1)).expect("the store is empty");
     let mut writer = ChunkWriter::new(states.reserve(), &chunk);
-    // The chunk may be refused.
+    // The chunk may be rejected.
     let _ = writer.accept(&states, chunk);
 }
 

@@ -156,7 +156,7 @@ impl Import {
         machine: &dyn Machine,
         leap: Leap,
     ) -> Result<(View, (u64, u64)), Error> {
-        let incomplete = || snapshot::refuse("its last chunk is missing");
+        let incomplete = || snapshot::reject("its last chunk is missing");
         let last = self.last.ok_or_else(incomplete)?;
         let view = self.states.view();
         renumber(&self.states, machine, leap)?;

@@ -43,7 +43,7 @@ async fn register(replica: &Replica, number: u8) {
     replica.propose(Command::Register(register)).await.unwrap();
 }
 
-/// The code of the refusal, if the login is refused.
+/// The code of the rejection, if the login is rejected.
 async fn log_in(replica: &Replica, device: u32, key: u8) -> Option<Code> {
     let request = Authenticate {
         user: PHONE.to_owned(),
@@ -51,8 +51,8 @@ async fn log_in(replica: &Replica, device: u32, key: u8) -> Option<Code> {
         key: vec![key; 32].into(),
         ..Authenticate::default()
     };
-    let answer = replica.authenticate(&request).await.unwrap();
-    answer.error.map(|error| error.code())
+    let response = replica.authenticate(&request).await.unwrap();
+    response.error.map(|error| error.code())
 }
 
 #[tokio::test(start_paused = true)]

@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use roost_base::types::ShardId;
-use roost_proto::peer::{CutAnswer, CutStep, FrozenChunk, ReadFrozen};
+use roost_proto::peer::{PrepareBackup, PrepareBackupResponse, ReadSnapshotChunk, SnapshotChunk};
 use tokio::time::{Instant, sleep_until};
 
 use super::{Error, Replica, Replicas};
@@ -75,21 +75,24 @@ impl Replica {
     }
 
     /// One step of a cut. A repeated step changes nothing.
-    pub(super) async fn cut(&self, step: CutStep) -> Result<CutAnswer, Error> {
+    pub(super) async fn cut(&self, step: PrepareBackup) -> Result<PrepareBackupResponse, Error> {
         self.barrier.confirm().await?;
         self.wait_for_time()?;
         let term = self.term_led()?;
-        let is_done = match (self.cuts.get(step.cut), step.freezes) {
+        let is_done = match (self.cuts.get(step.snapshot_id), step.freeze) {
             (None, false) => {
                 let until = Instant::now() + HOLD_FOR;
-                self.cuts.set(step.cut, Cut::Holding { term, until });
+                self.cuts
+                    .set(step.snapshot_id, Cut::Holding { term, until });
                 true
             }
-            (Some(Cut::Holding { term, until }), true) => self.freeze(step.cut, term, until)?,
+            (Some(Cut::Holding { term, until }), true) => {
+                self.freeze(step.snapshot_id, term, until)?
+            }
             (known, _) => known.is_some(),
         };
         let node = self.leader.borrow().ok_or_else(|| self.not_leader())?;
-        Ok(CutAnswer {
+        Ok(PrepareBackupResponse {
             node: if is_done {
                 node.to_string()
             } else {
@@ -126,8 +129,8 @@ impl Replica {
         Ok(true)
     }
 
-    fn read_frozen(&self, request: &ReadFrozen) -> Result<Bytes, Error> {
-        let Some(Cut::Frozen(frozen)) = self.cuts.get(request.cut) else {
+    fn read_frozen(&self, request: &ReadSnapshotChunk) -> Result<Bytes, Error> {
+        let Some(Cut::Frozen(frozen)) = self.cuts.get(request.snapshot_id) else {
             return Err(Error::NoReplica);
         };
         let frozen = &mut *frozen.lock();
@@ -138,7 +141,7 @@ impl Replica {
             return Err(Error::NoReplica);
         }
         let Some(export) = &mut frozen.export else {
-            let why = "the states were not read within a sixth of storage.reclaim_ms: raise that or raft.snapshot_bytes_per_second, or \
+            let why = "the states were not read within a sixth of storage.purge_deadline_ms: raise that or raft.snapshot_bytes_per_second, or \
                        write the backup to a faster place";
             return Err(Error::Internal(why.to_owned()));
         };
@@ -160,11 +163,11 @@ impl Replicas {
     /// # Errors
     /// [`Error::NoReplica`] if the state is not here any more, for instance after a restart. [`Error::Internal`] if its time is over, or it
     /// is damaged.
-    pub async fn read_frozen(&self, request: ReadFrozen) -> Result<FrozenChunk, Error> {
+    pub async fn read_frozen(&self, request: ReadSnapshotChunk) -> Result<SnapshotChunk, Error> {
         let replica = self.get(ShardId(request.shard)).ok_or(Error::NoReplica)?;
         let chunk = replica.read_frozen(&request)?;
         self.pace().wait(chunk.len()).await;
-        Ok(FrozenChunk { chunk })
+        Ok(SnapshotChunk { chunk })
     }
 }
 
@@ -183,14 +186,19 @@ mod tests {
     }
 
     async fn step(replica: &Replica, cut: u64, freezes: bool) -> bool {
-        let answer = replica.cut(CutStep { cut, freezes }).await;
-        !answer.expect("it leads").node.is_empty()
+        let response = replica
+            .cut(PrepareBackup {
+                snapshot_id: cut,
+                freeze: freezes,
+            })
+            .await;
+        !response.expect("it leads").node.is_empty()
     }
 
     fn chunk(replica: &Replica, number: u32) -> Result<Bytes, Error> {
-        replica.read_frozen(&ReadFrozen {
+        replica.read_frozen(&ReadSnapshotChunk {
             shard: 0,
-            cut: 1,
+            snapshot_id: 1,
             number,
         })
     }

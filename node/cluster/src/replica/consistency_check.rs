@@ -15,7 +15,7 @@ use roost_base::limits::Pace;
 use roost_base::metrics;
 use roost_base::types::{NodeId, ReplicaId, ShardId};
 use roost_proto::peer::{Checksum, ReadChecksum, Request, request, response};
-use roost_proto::storage::{Compare, command};
+use roost_proto::storage::{CheckConsistency, command};
 use roost_state::storage::keys::Home;
 use tokio::time::{Instant, sleep};
 
@@ -73,11 +73,11 @@ impl Replicas {
             sleep(TICK).await;
             let settings = self.context.settings();
             pace.set(settings.raft.snapshot_bytes_per_second / SLOWER);
-            let due = self.due(settings.raft.compare_ms, &mut last_turn);
+            let due = self.due(settings.raft.consistency_check_interval_ms, &mut last_turn);
             let led = due.into_iter().filter_map(|shard| self.get(shard));
             for replica in led.filter(|replica| replica.serves()) {
                 self.context.spawn(async move {
-                    if let Err(error) = replica.propose(command::Command::Compare(Compare {})).await {
+                    if let Err(error) = replica.propose(command::Command::CheckConsistency(CheckConsistency {})).await {
                         tracing::debug!(shard = %replica.shard, %error, "a shard is compared in its next turn");
                     }
                 });
@@ -130,10 +130,10 @@ impl Replicas {
         }
         let shard = replica.shard;
         match verdict {
-            Verdict::Equal => metrics::EQUAL_STATES.handle().increment(1),
-            Verdict::Incomplete => metrics::UNCOMPARED_STATES.handle().increment(1),
+            Verdict::Equal => metrics::CONSISTENCY_CHECKS.of("match").increment(1),
+            Verdict::Incomplete => metrics::CONSISTENCY_CHECKS.of("incomplete").increment(1),
             Verdict::Different | Verdict::Outvoted => {
-                metrics::DIFFERENT_STATES.handle().increment(1);
+                metrics::CONSISTENCY_CHECKS.of("mismatch").increment(1);
                 tracing::error!(%shard, replica = %replica.id, ?verdict, "the replicas of a shard have different states");
             }
         }
@@ -163,8 +163,8 @@ impl Replicas {
         let request = Request {
             request: Some(request::Request::ReadChecksum(read)),
         };
-        let answer = self.peers.call(node, Lane::Control, TICK, request).await;
-        match answer.ok()?.response? {
+        let response = self.peers.call(node, Lane::Control, TICK, request).await;
+        match response.ok()?.response? {
             response::Response::Checksum(checksum) => Some(checksum),
             _ => None,
         }

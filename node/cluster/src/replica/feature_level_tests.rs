@@ -31,8 +31,8 @@ async fn propose(replica: &Replica, feature_level: u32) -> Result<u32, Error> {
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_makes_no_command_of_a_level_that_is_not_active() {
-    let refused = replica(0).await.propose(add("bob")).await;
-    assert!(matches!(refused, Err(Error::Internal(_))), "{refused:?}");
+    let rejected = replica(0).await.propose(add("bob")).await;
+    assert!(matches!(rejected, Err(Error::Internal(_))), "{rejected:?}");
 }
 
 /// Goal: messages do not wait until every leader has heard that the level has risen.
@@ -47,7 +47,7 @@ async fn a_leader_takes_the_level_of_a_sender_if_it_understands_it() {
     assert!(matches!(newer, Err(Error::Internal(_))), "{newer:?}");
 }
 
-/// Goal: a shard refuses messages because of the disks of its own replicas, not because of other disks in the cluster.
+/// Goal: a shard rejects messages because of the disks of its own replicas, not because of other disks in the cluster.
 #[tokio::test(start_paused = true)]
 async fn messages_need_room_at_a_majority_of_the_voters() {
     let group = leader().await;

@@ -3,7 +3,7 @@
 //! The leader keeps them in memory, so a new leader starts with full budgets. Users cannot cause
 //! that. Only the lookup budget is in the replicated state.
 
-use roost_proto::peer::{LookupState, ReadLookups, Spend, Spent};
+use roost_proto::peer::{Charge, ChargeResponse, LookupState, ReadLookups};
 use roost_state::shard::lookup_wait_ms;
 use roost_state::shard::read::queries;
 
@@ -11,7 +11,7 @@ use super::{Error, Replica, reader};
 
 impl Replica {
     /// Charges or refunds a budget.
-    pub(super) fn spend(&self, request: &Spend) -> Result<Spent, Error> {
+    pub(super) fn spend(&self, request: &Charge) -> Result<ChargeResponse, Error> {
         if !self.serves() {
             return Err(Error::NotLeader { leader: None });
         }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
 use roost_base::types::{DeviceId, UserId};
-use roost_proto::storage::{Device, SeeDevice, command};
+use roost_proto::storage::{Device, TouchDevice, command};
 
 use super::reads::DeviceRecord;
 use super::{Error, Replica, proposal};
@@ -53,7 +53,7 @@ impl Sightings {
             if let DeviceRecord::Known(_, known) = replica.device(user.as_str(), device.0)?
                 && is_unseen(&known, now_ms)
             {
-                let see = command::Command::SeeDevice(SeeDevice {
+                let see = command::Command::TouchDevice(TouchDevice {
                     user: user.to_string(),
                     device: device.0,
                     has_left: false,
@@ -83,5 +83,5 @@ impl Sightings {
 
 /// Whether it is not recorded that the device is back: today, or since its last wake-up.
 fn is_unseen(device: &Device, now_ms: u64) -> bool {
-    u64::from(device.seen_day) < now_ms / DAY_MS || device.wake_job.is_some()
+    u64::from(device.last_seen_day) < now_ms / DAY_MS || device.wake_job.is_some()
 }

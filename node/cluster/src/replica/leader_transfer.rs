@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use roost_base::types::{NodeId, ReplicaId};
-use roost_proto::peer::{HandOver, Request, request, response};
+use roost_proto::peer::{Request, TransferLeader, request, response};
 
 use super::{Error, Replica};
 use crate::peer::{Lane, Peers};
@@ -57,13 +57,18 @@ impl Replica {
             return Ok(());
         }
         let request = Request {
-            request: Some(request::Request::HandOver(HandOver { replica: target.0 })),
+            request: Some(request::Request::TransferLeader(TransferLeader {
+                replica: target.0,
+            })),
         };
-        let answer = peers
+        let response = peers
             .call(node, Lane::Control, pause_max, request)
             .await
             .map_err(|_| Error::Unknown)?;
-        if !matches!(answer.response, Some(response::Response::HandOver(_))) {
+        if !matches!(
+            response.response,
+            Some(response::Response::TransferLeader(_))
+        ) {
             return Err(Error::Unknown);
         }
         let mut lead = self.group.lead();

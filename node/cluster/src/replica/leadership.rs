@@ -122,7 +122,7 @@ impl Replica {
         self.wait_for_time()
     }
 
-    /// Whether fewer than half of the voters' nodes report a full disk. Otherwise messages are refused, and the full disks
+    /// Whether fewer than half of the voters' nodes report a full disk. Otherwise messages are rejected, and the full disks
     /// only have to store acknowledgements and expiry.
     pub(super) fn majority_has_room(&self) -> bool {
         let nodes = self.group.lead().borrow().voting_nodes();

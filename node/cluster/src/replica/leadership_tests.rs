@@ -35,10 +35,10 @@ async fn a_leader_whose_disk_hangs_sends_everybody_away() {
     tokio::task::yield_now().await;
     let began = tokio::time::Instant::now();
     hangs.send(true).unwrap();
-    let answer = waiting.await.unwrap();
-    assert!(matches!(answer, Err(Error::Unknown)), "{answer:?}");
-    let answer = replica.handle(add_bob()).await;
-    assert!(matches!(answer, Err(Error::Unknown)), "{answer:?}");
+    let response = waiting.await.unwrap();
+    assert!(matches!(response, Err(Error::Unknown)), "{response:?}");
+    let response = replica.handle(add_bob()).await;
+    assert!(matches!(response, Err(Error::Unknown)), "{response:?}");
     assert_eq!(began.elapsed(), Duration::ZERO);
     known.wait_for(Option::is_none).await.unwrap();
     assert!(!replica.serves());

@@ -59,7 +59,7 @@ use roost_base::limits::KeyedRateLimiter;
 use roost_base::types::{NodeId, ReplicaId, ShardId, UserId};
 use roost_base::{admission, versions};
 use roost_proto::peer::{
-    AttachRequest, AttachResponse, MediaFound, NoAccount, ShardResponse, SignalResponse,
+    AttachRequest, AttachResponse, EphemeralResponse, MediaFound, NoAccount, ShardResponse,
     shard_request, shard_response,
 };
 use roost_proto::storage::{Outcome, Proposal, command};
@@ -281,8 +281,8 @@ impl Replica {
             shard_request::Request::ReadGroup(request) => shard_response::Response::Group(
                 self.read(|rows| queries::group(rows, &request)).await?,
             ),
-            shard_request::Request::ReadGroupTicks(request) => {
-                shard_response::Response::GroupTicks(
+            shard_request::Request::ReadGroupReceipts(request) => {
+                shard_response::Response::GroupReceipts(
                     self.read(|rows| queries::ticks(rows, &request)).await?,
                 )
             }
@@ -307,18 +307,18 @@ impl Replica {
             shard_request::Request::ReadLogPosition(_) => {
                 shard_response::Response::LogPosition(self.read_log_position().await?)
             }
-            shard_request::Request::Spend(request) => {
-                shard_response::Response::Spent(self.spend(&request)?)
+            shard_request::Request::Charge(request) => {
+                shard_response::Response::Charge(self.spend(&request)?)
             }
             shard_request::Request::ReadLookups(request) => {
                 shard_response::Response::Lookups(self.read_lookups(request)?)
             }
-            shard_request::Request::Cut(step) => {
-                shard_response::Response::Cut(self.cut(step).await?)
+            shard_request::Request::PrepareBackup(step) => {
+                shard_response::Response::PrepareBackup(self.cut(step).await?)
             }
-            shard_request::Request::Signal(request) => {
+            shard_request::Request::Ephemeral(request) => {
                 let devices = self.signal(*request)?;
-                shard_response::Response::Signal(SignalResponse { devices })
+                shard_response::Response::Ephemeral(EphemeralResponse { devices })
             }
         };
         if let Some(user) = revealed
@@ -363,7 +363,7 @@ impl Replica {
     /// Attaches a session; see [`Delivery::attach`].
     ///
     /// # Errors
-    /// See [`Error`]. A refusal is in the response.
+    /// See [`Error`]. A rejection is in the response.
     pub async fn attach(
         &self,
         request: AttachRequest,
@@ -377,12 +377,12 @@ impl Replica {
             UserId::parse(&request.user).map_err(|error| Error::Internal(error.to_string()))?;
         let (row, device) = match self.device(&request.user, request.device)? {
             DeviceRecord::Known(row, device) => (row, device),
-            record => return Ok(refused(record.refusal())),
+            record => return Ok(rejected(record.rejection())),
         };
         let mut request = request;
         if let Some(cursor) = &mut request.cursor {
             if cursor.incarnation != row.incarnation || cursor.seq >= row.next_seq {
-                return Ok(refused(refusal(
+                return Ok(rejected(rejection(
                     Code::BadCursor,
                     "the cursor does not belong to this queue; connect again without a cursor",
                 )));
@@ -407,7 +407,7 @@ impl Replica {
             DeviceRecord::Known(row, _) => row,
             record => {
                 self.delivery.detach(link, request.attachment);
-                return Ok(refused(record.refusal()));
+                return Ok(rejected(record.rejection()));
             }
         };
         Ok(AttachResponse {
@@ -486,14 +486,14 @@ pub fn reader(view: &View) -> Reader<'_> {
     Reader::new(view.store().as_ref(), view.home())
 }
 
-fn refused(error: v1::Error) -> AttachResponse {
+fn rejected(error: v1::Error) -> AttachResponse {
     AttachResponse {
         error: Some(error),
         ..AttachResponse::default()
     }
 }
 
-fn refusal(code: Code, message: &str) -> v1::Error {
+fn rejection(code: Code, message: &str) -> v1::Error {
     v1::Error {
         code: code.into(),
         message: message.to_owned(),

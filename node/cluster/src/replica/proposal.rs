@@ -44,7 +44,7 @@ pub fn encode_lingering(command: command::Command) -> Proposal {
     }
 }
 
-/// Refuses, at its sender, a command in a format that not all replicas may understand yet.
+/// Rejects, at its sender, a command in a format that not all replicas may understand yet.
 ///
 /// # Errors
 /// The reason. It is a fault of the code that has made the command.
@@ -57,13 +57,13 @@ pub fn check_level(proposal: &Proposal, active_level: u32) -> Result<(), String>
     }
 }
 
-/// Refuses a command that was damaged in transit.
+/// Rejects a command that was damaged in transit.
 pub(super) fn check(proposal: &Proposal) -> Result<(), Error> {
     if proposal.checksum == crc32c::crc32c(&proposal.command) {
         Ok(())
     } else {
         Err(Error::Internal(
-            "a command was damaged in transit and is refused; send it again".to_owned(),
+            "a command was damaged in transit and is rejected; send it again".to_owned(),
         ))
     }
 }
@@ -81,7 +81,7 @@ mod tests {
     fn a_batch_of_encoded_commands_is_a_batch() {
         let commands = [add("bob"), messages("bob", 1..=3)];
         let limits = Some(Limits {
-            chains_max: 7,
+            producers_max: 7,
             ..Limits::default()
         });
         let encoded = EncodedBatch {
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_command_is_refused() {
+    fn a_damaged_command_is_rejected() {
         let sound = encode(messages("bob", 1..=3));
         assert!(check(&sound).is_ok());
         for bit in 0..sound.command.len() * 8 {

@@ -240,21 +240,21 @@ impl Task {
             }
             answer(replies, outcomes.map_err(Error::from));
             if is_open {
-                self.refuse_until(proposed).await;
+                self.reject_until(proposed).await;
             }
         }
     }
 
-    /// Refuses all commands until the last entry is committed or the leadership ends (`settled`). The entry has no
+    /// Rejects all commands until the last entry is committed or the leadership ends (`settled`). The entry has no
     /// majority, and the next entry would have none either: each retry would add an entry to the log that cannot be
     /// purged.
-    async fn refuse_until<T>(&mut self, settled: impl Future<Output = T>) {
+    async fn reject_until<T>(&mut self, settled: impl Future<Output = T>) {
         let mut settled = pin!(settled);
         loop {
-            while let Some(refused) = self.carried.pop_front() {
+            while let Some(rejected) = self.carried.pop_front() {
                 self.pending_bytes
-                    .fetch_sub(refused.bytes(), Ordering::Relaxed);
-                drop(refused.reply.send(Err(Error::NotLeader { leader: None })));
+                    .fetch_sub(rejected.bytes(), Ordering::Relaxed);
+                drop(rejected.reply.send(Err(Error::NotLeader { leader: None })));
             }
             self.measure();
             tokio::select! {

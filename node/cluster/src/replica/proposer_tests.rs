@@ -86,7 +86,7 @@ async fn commands_are_applied_in_the_order_they_came() {
         .into_iter()
         .skip(1)
         .map(|outcome| match outcome.unwrap().outcome {
-            Some(outcome::Outcome::Send(send)) => send.answers[0].place.unwrap().seq,
+            Some(outcome::Outcome::Send(send)) => send.responses[0].message_ref.unwrap().seq,
             other => panic!("{other:?}"),
         })
         .collect();
@@ -94,7 +94,7 @@ async fn commands_are_applied_in_the_order_they_came() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_queue_refuses_and_recovers() {
+async fn a_full_queue_rejects_and_recovers() {
     let group = leader().await;
     let by_count = Bounds {
         pending_max: 2,
@@ -109,7 +109,7 @@ async fn a_full_queue_refuses_and_recovers() {
         proposer.set_paused(true);
         // This loop does not yield, so the proposer's task has not taken any command yet.
         let mut held = vec![];
-        let refused = loop {
+        let rejected = loop {
             let mut proposed = Box::pin(proposer.propose(encode(add("bob"))));
             match proposed.as_mut().now_or_never() {
                 None => held.push(proposed),
@@ -117,7 +117,7 @@ async fn a_full_queue_refuses_and_recovers() {
             }
             assert!(held.len() < 10);
         };
-        assert!(matches!(refused, Err(Error::Overloaded { .. })));
+        assert!(matches!(rejected, Err(Error::Overloaded { .. })));
         assert_eq!(held.len(), 2);
         proposer.set_paused(false);
         assert!(join_all(held).await.iter().all(Result::is_ok));
@@ -177,7 +177,7 @@ async fn a_pause_holds_proposals_back() {
     let Some(outcome::Outcome::Send(send)) = outcome.unwrap().outcome else {
         panic!("not a send's outcome");
     };
-    assert!(send.answers[0].error.is_some(), "bob was never added");
+    assert!(send.responses[0].error.is_some(), "bob was never added");
     assert_eq!(entries(&group), before + 1);
 }
 
@@ -185,14 +185,14 @@ async fn a_pause_holds_proposals_back() {
 async fn only_a_leader_proposes() {
     let group = follower().await;
     let proposer = start(&group, BOUNDS);
-    let refused = proposer.propose(encode(add("bob"))).await;
+    let rejected = proposer.propose(encode(add("bob"))).await;
     assert!(
-        matches!(refused, Err(Error::NotLeader { leader: None })),
-        "{refused:?}"
+        matches!(rejected, Err(Error::NotLeader { leader: None })),
+        "{rejected:?}"
     );
     group.shutdown().await;
-    let refused = proposer.propose(encode(add("bob"))).await;
-    assert!(matches!(refused, Err(Error::NoReplica)), "{refused:?}");
+    let rejected = proposer.propose(encode(add("bob"))).await;
+    assert!(matches!(rejected, Err(Error::NoReplica)), "{rejected:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -14,10 +14,10 @@ use tokio_util::sync::CancellationToken;
 use super::error::Error;
 use crate::raft::RaftGroup;
 
-/// Most reads that may wait. Further reads are refused with a back-off.
+/// Most reads that may wait. Further reads are rejected with a back-off.
 const WAITING_MAX: usize = 16 * 1024;
 
-/// Back-off for refused reads, milliseconds.
+/// Back-off for rejected reads, milliseconds.
 const OVERLOAD_RETRY_MS: u64 = 50;
 
 /// Average time between two confirmations while reads keep arriving, for example when thousands of clients reconnect at
@@ -50,14 +50,14 @@ impl Barrier {
         if failpoints::on(Break::StaleReads) {
             return Ok(());
         }
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.waiting.try_send(reply).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => Error::Overloaded {
                 retry_after_ms: OVERLOAD_RETRY_MS,
             },
             mpsc::error::TrySendError::Closed(_) => Error::Stopping,
         })?;
-        answer.await.unwrap_or(Err(Error::Stopping))
+        response.await.unwrap_or(Err(Error::Stopping))
     }
 }
 

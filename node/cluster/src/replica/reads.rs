@@ -7,17 +7,17 @@ use bytes::Bytes;
 use roost_base::auth;
 use roost_base::types::{DeviceId, ReplicaId, UserId};
 use roost_proto::peer::{
-    Authenticate, Authenticated, Contacts, LogPosition, Majority, ReadContacts, SignalRequest,
+    Authenticate, Authenticated, Contacts, EphemeralRequest, LogPosition, Majority, ReadContacts,
 };
 use roost_proto::storage::{ClusterEpoch, ClusterState, Device, User};
-use roost_proto::v1::{self, Code, Cursor, signal};
+use roost_proto::v1::{self, Code, Cursor, ephemeral_event};
 use roost_state::shard::read::{Reader, queries};
 use roost_state::storage;
 use roost_state::storage::keys::Key;
 use roost_state::storage::{Read, value};
 
 use super::delivery::end_of_device;
-use super::{Error, Replica, reader, refusal};
+use super::{Error, Replica, reader, rejection};
 
 /// Advised pause after a wrong key from a network with too many failed logins.
 const SUSPECT_PAUSE_MS: u64 = 10_000;
@@ -27,7 +27,7 @@ pub(super) enum DeviceRecord {
     /// The account and the device.
     Known(Box<User>, Device),
     /// The device with this key may have no session, for this reason.
-    Refused(Bytes, Code),
+    Rejected(Bytes, Code),
     /// The account or the device does not exist.
     Unknown,
 }
@@ -35,17 +35,17 @@ pub(super) enum DeviceRecord {
 impl DeviceRecord {
     fn key_hash(&self) -> Option<&[u8]> {
         match self {
-            Self::Known(_, Device { key_hash, .. }) | Self::Refused(key_hash, _) => Some(key_hash),
+            Self::Known(_, Device { key_hash, .. }) | Self::Rejected(key_hash, _) => Some(key_hash),
             Self::Unknown => None,
         }
     }
 
     /// Why the device may have no session.
-    pub(super) fn refusal(&self) -> v1::Error {
+    pub(super) fn rejection(&self) -> v1::Error {
         match self {
-            Self::Refused(_, reason) => end_of_device(*reason),
+            Self::Rejected(_, reason) => end_of_device(*reason),
             Self::Known(..) | Self::Unknown => {
-                refusal(Code::Unauthenticated, "no such account or device")
+                rejection(Code::Unauthenticated, "no such account or device")
             }
         }
     }
@@ -65,7 +65,7 @@ impl Replica {
                 return Ok(not_authenticated(v1::Error {
                     retryable: true,
                     retry_after_ms: SUSPECT_PAUSE_MS,
-                    ..refusal(Code::TooManyRequests, why)
+                    ..rejection(Code::TooManyRequests, why)
                 }));
             }
         }
@@ -76,10 +76,10 @@ impl Replica {
         let (row, device) = match &record {
             _ if !auth::device_is_welcome(&request.key, record.key_hash()) => {
                 let why = "unknown account or device, or wrong key";
-                return Ok(not_authenticated(refusal(Code::Unauthenticated, why)));
+                return Ok(not_authenticated(rejection(Code::Unauthenticated, why)));
             }
             DeviceRecord::Known(row, device) => (row, device),
-            record => return Ok(not_authenticated(record.refusal())),
+            record => return Ok(not_authenticated(record.rejection())),
         };
         if let Ok(user) = UserId::parse(&request.user) {
             self.sightings.note(user, device, self.clock.now_ms());
@@ -131,7 +131,7 @@ impl Replica {
         if let Some(known) = row.devices.iter().find(|known| known.device == device) {
             let known = known.clone();
             return Ok(if row.suspended {
-                DeviceRecord::Refused(known.key_hash, Code::Suspended)
+                DeviceRecord::Rejected(known.key_hash, Code::Suspended)
             } else {
                 DeviceRecord::Known(Box::new(row), known)
             });
@@ -139,17 +139,17 @@ impl Replica {
         let former = reader.former_device(user, device)?;
         Ok(former.map_or(DeviceRecord::Unknown, |former| {
             let reason = former.reason();
-            DeviceRecord::Refused(former.key_hash, reason)
+            DeviceRecord::Rejected(former.key_hash, reason)
         }))
     }
 
     /// Answers a question for which the rows of the shard suffice.
     pub(super) async fn read<T>(
         &self,
-        answer: impl FnOnce(&Reader<'_>) -> Result<T, queries::Error> + Send,
+        response: impl FnOnce(&Reader<'_>) -> Result<T, queries::Error> + Send,
     ) -> Result<T, Error> {
         self.barrier.confirm().await?;
-        answer(&reader(&self.view())).map_err(|error| match error {
+        response(&reader(&self.view())).map_err(|error| match error {
             queries::Error::Store(error) => self.read_failed(error),
             queries::Error::Invalid(error) => Error::Internal(error.to_string()),
         })
@@ -186,17 +186,17 @@ impl Replica {
             let node = state.members.get(id);
             node.is_some_and(|node| node.to_string() == without)
         };
-        let answers = |id: &ReplicaId| *id == self.id || self.group.hears(*id);
+        let responses = |id: &ReplicaId| *id == self.id || self.group.hears(*id);
         let has_all = |id: &ReplicaId| {
             let matched = state.matched.get(id).copied().flatten();
             *id == self.id || matched >= state.last_applied
         };
         let voters = state.voters.iter();
-        let rest = voters.filter(|id| !is_there(id) && answers(id) && has_all(id));
+        let rest = voters.filter(|id| !is_there(id) && responses(id) && has_all(id));
         Ok(Majority {
             // While the voters change, both the old and the new ones need a majority. That soon ends.
-            is_left: !state.voters_change && 2 * rest.count() > state.voters.len(),
-            node_answers: state.members.keys().any(|id| is_there(id) && answers(id)),
+            remains: !state.voters_change && 2 * rest.count() > state.voters.len(),
+            node_responds: state.members.keys().any(|id| is_there(id) && responses(id)),
         })
     }
 
@@ -234,23 +234,20 @@ impl Replica {
 
     /// Passes a signal to the connected devices of its recipient, as far as the recipient allows it. Returns how many devices get
     /// it. A signal is worth no confirmed read: a former leader has no attachments soon.
-    pub(super) fn signal(&self, request: SignalRequest) -> Result<u32, Error> {
+    pub(super) fn signal(&self, request: EphemeralRequest) -> Result<u32, Error> {
         if !self.serves() {
             return Err(Error::NotLeader { leader: None });
         }
-        let signal = request.signal.as_ref();
+        let signal = request.event.as_ref();
         let (to, from) = signal.map_or(("", ""), |signal| (&signal.to, &signal.from));
         let (to, from) = (parse(to)?, parse(from)?);
         let allowed = queries::allowed(&reader(&self.view()), &to, &from, request);
         let Some(allowed) = allowed.map_err(|error| self.read_failed(error))? else {
             return Ok(0);
         };
-        let signal = allowed
-            .signal
-            .as_ref()
-            .and_then(|said| said.signal.as_ref());
+        let signal = allowed.event.as_ref().and_then(|said| said.event.as_ref());
         let device = match signal {
-            Some(signal::Signal::Query(query)) => Some(DeviceId(query.to_device)),
+            Some(ephemeral_event::Event::Iq(query)) => Some(DeviceId(query.to_device)),
             _ => None,
         };
         Ok(self.delivery.signal(&to, device, &allowed))

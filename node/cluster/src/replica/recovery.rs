@@ -85,7 +85,7 @@ impl Replicas {
         let is_under_way = |recovery: &Recovery| recovery.peek().is_none();
         if self.recoveries.lock().get(&shard).is_some_and(is_under_way) {
             return Ok(RecoverResponse {
-                is_under_way: true,
+                in_progress: true,
                 ..RecoverResponse::default()
             });
         }
@@ -98,12 +98,12 @@ impl Replicas {
         // A former leader that has just restarted still takes itself for the leader.
         let has_majority = state.voters == [replica.id()] || !obstacle.is_empty();
         Ok(RecoverResponse {
-            obstacle,
-            leads: replica.serves() && has_majority,
+            blocked_reason: obstacle,
+            is_leader: replica.serves() && has_majority,
             last_term: end.term,
             last_index: end.index,
             newest_ms: end.newest_ms,
-            is_under_way: false,
+            in_progress: false,
         })
     }
 
@@ -230,8 +230,8 @@ impl Replicas {
         };
         let status = self.peers.call(node, Lane::Control, ANSWER_WITHIN, ask);
         // A status may need the disk, so its absence alone does not show that the node is down.
-        let (status, answers) = tokio::join!(status, self.answers(node));
-        match status.map(|answer| answer.response) {
+        let (status, responses) = tokio::join!(status, self.answers(node));
+        match status.map(|response| response.response) {
             Ok(Some(response::Response::Status(status))) => {
                 if status.replicas.iter().any(|open| open.replica == replica.0) {
                     Presence::Open
@@ -239,7 +239,7 @@ impl Replicas {
                     Presence::Missing
                 }
             }
-            _ if answers => Presence::Unknown,
+            _ if responses => Presence::Unknown,
             _ => Presence::Silent,
         }
     }
@@ -255,7 +255,7 @@ impl Replicas {
         let ask = Request {
             request: Some(request::Request::Clock(ClockRequest {})),
         };
-        let answer = self.peers.call(node, Lane::Control, ANSWER_WITHIN, ask);
-        answer.await.is_ok()
+        let response = self.peers.call(node, Lane::Control, ANSWER_WITHIN, ask);
+        response.await.is_ok()
     }
 }

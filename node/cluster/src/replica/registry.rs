@@ -10,7 +10,7 @@ use roost_base::failure_detector::CLOCK_OFFSET_MAX_MS;
 use roost_base::limits::Pace;
 use roost_base::types::{NodeId, ReplicaId, ShardId};
 use roost_proto::peer::{
-    AttachRequest, AttachResponse, Detach, Grant, Heartbeats, HeartbeatsAnswer, RaftRequest,
+    AttachRequest, AttachResponse, Detach, Grant, Heartbeats, HeartbeatsResponse, RaftRequest,
     RaftResponse, ShardResponse, shard_request,
 };
 use roost_proto::storage::{Limits, LocalReplica};
@@ -35,11 +35,11 @@ use crate::raft::{
 const ATTACHMENTS_MAX: usize = 100_000;
 
 /// Chains remembered for each sender device and recipient. A client opens one when it starts, so an older chain is seldom
-/// continued. Beyond it the chain that was idle for longest is dropped, and its client gets `UNKNOWN_CHAIN`.
+/// continued. Beyond it the chain that was idle for longest is dropped, and its client gets `UNKNOWN_PRODUCER`.
 const CHAINS_MAX: u32 = 64;
 
 /// Devices of one user: far more than a person has. Each costs work for every message to the user. Beyond it, adding a device is
-/// refused with `TOO_MANY_DEVICES`.
+/// rejected with `TOO_MANY_DEVICES`.
 const DEVICES_MAX: u32 = 32;
 
 /// Outbox rows from one shard to another. They only gather while the other shard has no leader, and this many are a few hundred
@@ -80,7 +80,8 @@ impl Replicas {
     pub fn new(context: Arc<NodeContext>, peers: Arc<dyn Peers>) -> Self {
         let config = &context.config;
         let pace = SnapshotLimits::new(config.raft.snapshot_bytes_per_second, SNAPSHOTS_MAX);
-        let elections = Timing::for_elections(Duration::from_millis(config.raft.election_ms));
+        let elections =
+            Timing::for_elections(Duration::from_millis(config.raft.election_timeout_ms));
         let (jobs, waiting) = JobQueues::new();
         Self {
             timing: Timing {
@@ -123,7 +124,7 @@ impl Replicas {
     }
 
     /// Handles the heartbeats of another node.
-    pub fn hear(&self, heartbeats: &Heartbeats) -> HeartbeatsAnswer {
+    pub fn hear(&self, heartbeats: &Heartbeats) -> HeartbeatsResponse {
         heartbeat::hear(self.groups(), heartbeats)
     }
 
@@ -240,7 +241,7 @@ impl Replicas {
     /// Attaches a session to a shard that this node leads.
     ///
     /// # Errors
-    /// See [`Error`]; a refusal is in the response.
+    /// See [`Error`]; a rejection is in the response.
     pub async fn attach(
         &self,
         request: AttachRequest,
@@ -365,13 +366,13 @@ pub fn limits(config: &Config) -> Limits {
         queue_bytes_max: queue.bytes_max,
         dedup_window_ms: queue.dedup_window_ms,
         sender_ids_max: queue.sender_ids_max,
-        chains_max: CHAINS_MAX,
+        producers_max: CHAINS_MAX,
         devices_max: DEVICES_MAX,
         outbox_rows_max: OUTBOX_ROWS_MAX,
         receipt_bytes_max: RECEIPT_BYTES_MAX,
         receipt_age_max_ms: queue.ttl_max_ms,
         device_idle_max_ms: session.device_idle_max_ms,
-        texts_per_day_max: sms.per_day_max,
+        sms_per_day_max: sms.per_day_max,
         media_bytes_max: config.media.user_bytes_max,
     }
 }

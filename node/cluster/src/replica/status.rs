@@ -113,7 +113,7 @@ pub(super) fn count(effects: &Effects) {
             .of(receipt.status().as_str_name())
             .increment(1);
         if receipt.status() == Status::Expired {
-            let ranges = receipt.exactly.iter();
+            let ranges = receipt.ranges.iter();
             let expired = ranges.map(|range| range.last - range.first + 1);
             metrics::EXPIRED_ENTRIES.handle().increment(expired.sum());
         }
@@ -165,7 +165,7 @@ fn measure_rows(replica: &Replica, leads: bool) {
         applied.receipt_bytes as f64,
         oldest_ms(&reader, time) as f64 / 1_000.0,
         rows as f64,
-        applied.texts as f64,
+        applied.sms_count as f64,
         copy_bytes as f64,
     ];
     for (gauge, value) in OF_LEADER.iter().zip(values) {
@@ -225,7 +225,7 @@ fn role_name(role: Role) -> &'static str {
     }
 }
 
-/// The codes are listed in the description of the metric `roost_raft_role_code`.
+/// The codes are listed in the description of the metric `roost_raft_role`.
 fn role_code(role: Role) -> f64 {
     match role {
         Role::Stopped => 0.0,
@@ -268,7 +268,7 @@ mod tests {
             with_local_recorder(&recorder, || replicas.measure());
             recorder.handle().render()
         };
-        let gone = "roost_raft_role_code{shard=\"0\"} 0\n";
+        let gone = "roost_raft_role{shard=\"0\"} 0\n";
         assert!(!measure().contains(gone));
         replicas.close(SHARD).await;
         assert!(measure().contains(gone));

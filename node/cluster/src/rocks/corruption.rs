@@ -1,8 +1,8 @@
 //! Marks a store as damaged, and moves a damaged store aside.
 //!
-//! Damage that a compaction or a flush finds does not belong to a single replica, and RocksDB refuses all writes after
+//! Damage that a compaction or a flush finds does not belong to a single replica, and RocksDB rejects all writes after
 //! it. The next start might not notice the damage and would end the same way later. So the mark `DAMAGED` stays in the
-//! store's directory, and the store refuses to open. A store that is set aside keeps all of its files, including the
+//! store's directory, and the store rejects to open. A store that is set aside keeps all of its files, including the
 //! mark.
 
 use std::fs::{self, File};
@@ -14,7 +14,7 @@ use super::{Error, OpenError, crash_points, file_error, lock};
 /// The text of this file is for the operator.
 const MARK_NAME: &str = "DAMAGED";
 
-/// Writes the mark that makes the store refuse to open from now on. Errors are only logged: without the mark the damage
+/// Writes the mark that makes the store reject to open from now on. Errors are only logged: without the mark the damage
 /// is found again.
 pub fn condemn(dir: &Path, reason: &str) {
     let written = File::create(dir.join(MARK_NAME)).and_then(|mut file| {
@@ -27,7 +27,7 @@ pub fn condemn(dir: &Path, reason: &str) {
     }
 }
 
-/// Refuses a store that is marked as damaged.
+/// Rejects a store that is marked as damaged.
 pub(super) fn check(dir: &Path) -> Result<(), OpenError> {
     let mark = dir.join(MARK_NAME);
     match fs::read(&mark) {
@@ -64,14 +64,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_condemned_store_is_refused_until_it_is_set_aside() {
+    fn a_condemned_store_is_rejected_until_it_is_set_aside() {
         let dir = tempfile::tempdir().unwrap();
         let (store, aside) = (dir.path().join("store"), dir.path().join("aside"));
         drop(RocksStore::open(&store, &Options::default()).unwrap());
         condemn(&store, "met by a compaction");
         for _ in 0..2 {
-            let refused = RocksStore::open(&store, &Options::default()).err().unwrap();
-            assert!(refused.damage().unwrap().contains("met by a compaction"));
+            let rejected = RocksStore::open(&store, &Options::default()).err().unwrap();
+            assert!(rejected.damage().unwrap().contains("met by a compaction"));
         }
         set_aside(&store, &aside).unwrap();
         drop(RocksStore::open(&store, &Options::default()).unwrap());
@@ -83,8 +83,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (path, aside) = (dir.path().join("store"), dir.path().join("aside"));
         let _store = RocksStore::open(&path, &Options::default()).unwrap();
-        let refused = set_aside(&path, &aside).err().unwrap();
-        assert!(matches!(refused, OpenError::InUse(_)), "{refused}");
+        let rejected = set_aside(&path, &aside).err().unwrap();
+        assert!(matches!(rejected, OpenError::InUse(_)), "{rejected}");
         assert!(!aside.exists());
     }
 }

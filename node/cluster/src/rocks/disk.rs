@@ -55,7 +55,7 @@ pub fn disk_space(path: &Path) -> Result<DiskSpace, Error> {
     })
 }
 
-/// Writes the mark that makes the next start test the device. Errors are only logged: the device may refuse every
+/// Writes the mark that makes the next start test the device. Errors are only logged: the device may reject every
 /// write.
 pub(super) fn note_failure(dir: &Path, error: &Error) {
     let text = format!(
@@ -165,9 +165,9 @@ mod tests {
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 
-    /// A directory in place of the test file simulates a device that refuses writes.
+    /// A directory in place of the test file simulates a device that rejects writes.
     #[test]
-    fn a_device_that_fails_is_refused_and_the_mark_stays() {
+    fn a_device_that_fails_is_rejected_and_the_mark_stays() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(FAILURE_NAME), "").unwrap();
         fs::create_dir(dir.path().join(TEST_NAME)).unwrap();

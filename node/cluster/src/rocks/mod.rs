@@ -4,7 +4,7 @@
 //! `SYNC_FAILED` after a failed sync, and `DAMAGED` after damage that does not belong to a single replica.
 //!
 //! **What recovery promises.** After a crash the store holds a prefix of all batches, and at least every batch that a
-//! returned [`Store::sync`] covered. Otherwise the store refuses to open and changes nothing. RocksDB alone cannot do
+//! returned [`Store::sync`] covered. Otherwise the store rejects to open and changes nothing. RocksDB alone cannot do
 //! that. By default it cuts the WAL at the first bad record and opens without an error, whether the crash tore the
 //! record or the record was synced long ago and damaged since. Its other recovery modes decide by position: they take a
 //! torn tail of several pages, which the kernel writes in any order, for damage. So every sync first writes its number
@@ -71,7 +71,7 @@ pub enum OpenError {
         /// Why the test failed.
         detail: String,
     },
-    /// The operating system refused a file.
+    /// The operating system rejected a file.
     #[error(
         "{action} {path} failed: {source}; check that the disk is mounted and writable for this user"
     )]
@@ -195,7 +195,7 @@ impl Engine {
                 }
                 Op::Delete(column, key) => writes.delete_cf(family(column), key),
                 Op::DeleteRange(column, range) => {
-                    // RocksDB refuses a backward range, and with it the whole batch.
+                    // RocksDB rejects a backward range, and with it the whole batch.
                     if range.start < range.end {
                         writes.delete_range_cf(family(column), &range.start, &range.end);
                     }
@@ -285,7 +285,7 @@ impl RocksStore {
         let key = Key::SyncMark.encode();
         let row = value::encode(&key, &Number { number });
         let family = self.engine.family(Column::Node);
-        // After a background error RocksDB refuses all writes, so writing this row also detects such an error.
+        // After a background error RocksDB rejects all writes, so writing this row also detects such an error.
         self.engine
             .db
             .put_cf(family, &key, row)
@@ -311,7 +311,7 @@ fn lock(dir: &Path) -> Result<File, OpenError> {
     }
 }
 
-/// Refuses a database that is damaged or lacks synced writes, and leaves it unchanged.
+/// Rejects a database that is damaged or lacks synced writes, and leaves it unchanged.
 fn check(db_dir: &Path, options: &Options, synced: u64) -> Result<(), OpenError> {
     if !db_dir.exists() {
         return match synced {
@@ -398,7 +398,7 @@ fn read_error(error: rocksdb::Error) -> Error {
     engine_error("reading", error)
 }
 
-/// Damage that a write meets does not belong to a single replica: RocksDB refuses all further writes, and the node has
+/// Damage that a write meets does not belong to a single replica: RocksDB rejects all further writes, and the node has
 /// to end.
 fn write_error(action: &'static str, error: rocksdb::Error) -> Error {
     let kind = match error.kind() {

@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_database_without_the_file_is_refused() {
+    fn a_database_without_the_file_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         assert!(SyncMark::open(dir.path(), true).is_err());
     }

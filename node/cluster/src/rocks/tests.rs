@@ -229,28 +229,28 @@ impl Written {
     }
 }
 
-/// Goal: damage to synced writes is refused, and the evidence stays. Method: flip one bit in every eleventh byte of the
+/// Goal: damage to synced writes is rejected, and the evidence stays. Method: flip one bit in every eleventh byte of the
 /// synced part of the WAL, and every bit of its last record, including the header. Compare all files before and after.
 /// (One flipped bit in a record's type once hung RocksDB's recovery: see `frames`.)
 #[test]
-fn damage_to_what_was_synced_is_refused_and_left_alone() {
+fn damage_to_what_was_synced_is_rejected_and_left_alone() {
     let written = written();
     let (dir, wal) = written.copy();
     // The unsynced part is no longer needed, and a small file is compared and replayed faster.
     let file = File::options().write(true).open(&wal).unwrap();
     file.set_len(written.synced_bytes as u64 + 10_000).unwrap();
     let before = contents(dir.path());
-    let refused = |byte: usize, bit: u32| {
+    let rejected = |byte: usize, bit: u32| {
         flip_bit(&wal, byte, bit);
         assert!(is_corrupt(&open(dir.path())), "byte {byte} bit {bit}");
         flip_bit(&wal, byte, bit);
         assert!(contents(dir.path()) == before, "byte {byte} bit {bit}");
     };
     for byte in (0..written.synced_bytes).step_by(11) {
-        refused(byte, byte as u32 % 8);
+        rejected(byte, byte as u32 % 8);
     }
     for byte in written.synced_bytes - LAST_RECORD_BYTES..written.synced_bytes {
-        (0..8).for_each(|bit| refused(byte, bit));
+        (0..8).for_each(|bit| rejected(byte, bit));
     }
     assert!(open(dir.path()).is_ok(), "undamaged it opens");
 }
@@ -309,10 +309,10 @@ fn damage_behind_what_was_synced_is_a_torn_tail() {
     assert_eq!(tear(&zeros_behind), 0);
 }
 
-/// Goal: a hole in the synced part that begins and ends between records is refused. Method: zeros from the start of a
+/// Goal: a hole in the synced part that begins and ends between records is rejected. Method: zeros from the start of a
 /// record to the end of its block, followed by intact records.
 #[test]
-fn a_hole_between_records_is_refused() {
+fn a_hole_between_records_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).unwrap();
     put(&store, Column::State, "a", b"");
@@ -333,7 +333,7 @@ fn a_hole_between_records_is_refused() {
 }
 
 #[test]
-fn a_synced_wal_that_is_cut_or_gone_is_refused() {
+fn a_synced_wal_that_is_cut_or_gone_is_rejected() {
     let written = written();
     let (dir, wal) = written.copy();
     let file = File::options().write(true).open(&wal).unwrap();
@@ -350,10 +350,10 @@ fn a_synced_wal_that_is_cut_or_gone_is_refused() {
     assert!(is_corrupt(&open(dir.path())));
 }
 
-/// Goal: damage in an older WAL file is refused too, when some columns have moved to table files and others have not.
+/// Goal: damage in an older WAL file is rejected too, when some columns have moved to table files and others have not.
 /// Method: damage each of several files, by a flipped bit in the middle or by removal.
 #[test]
-fn damage_in_any_wal_file_is_refused() {
+fn damage_in_any_wal_file_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).unwrap();
     for round in 0..3 {
@@ -384,7 +384,7 @@ fn damage_in_any_wal_file_is_refused() {
 }
 
 #[test]
-fn damage_in_a_table_file_is_refused() {
+fn damage_in_a_table_file_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).unwrap();
     put(&store, Column::State, "key", &[5; 1000]);

@@ -3,7 +3,7 @@
 //! WAL and MANIFEST are blocks of 32 KiB, filled with records: checksum (4 bytes), length (2, little-endian), type (1),
 //! payload; see RocksDB's `db/log_format.h`. The reader looks at the type before the checksum:
 //! - A type for recycled files, in a file that is not recycled, makes the reader read the same header for ever. One
-//!   flipped bit then hangs the start instead of being refused (facebook/rocksdb#11968 is the same loop).
+//!   flipped bit then hangs the start instead of being rejected (facebook/rocksdb#11968 is the same loop).
 //! - A header of zeros makes the reader skip the rest of the block without an error, and continue after it.
 //!
 //! Roost writes neither. [`disarm`] gives such a header a type that no version knows. Then its checksum fails, and
@@ -49,7 +49,7 @@ pub(crate) fn disarm(db_dir: &Path) -> io::Result<Disarmed> {
 }
 
 impl Disarmed {
-    /// Restores the original types, so that a refused directory is unchanged.
+    /// Restores the original types, so that a rejected directory is unchanged.
     pub(crate) fn restore(self) -> io::Result<()> {
         self.write(|header| header.original)
     }

@@ -24,7 +24,7 @@ pub use push_stream::{Allowance, PushStream};
 use roost_base::metrics;
 use roost_base::types::{NodeId, ShardId};
 use roost_proto::peer::{
-    AttachRequest, AttachResponse, ReadCluster, Request, Response, ShardRequest, Spend, request,
+    AttachRequest, AttachResponse, Charge, ReadCluster, Request, Response, ShardRequest, request,
     response, shard_request, shard_response,
 };
 use roost_proto::storage::{Outcome, Proposal, command};
@@ -198,7 +198,7 @@ impl Router {
             request: Some(request),
             unreachable: Vec::new(),
         };
-        let answer = self.at_leader(shard, within, |node, limit, unreachable| {
+        let reply = self.at_leader(shard, within, |node, limit, unreachable| {
             let request = ShardRequest {
                 unreachable,
                 ..request.clone()
@@ -208,7 +208,7 @@ impl Router {
             };
             async move { self.peers.call(node, Lane::Traffic, limit, request).await }
         });
-        match answer.await?.response {
+        match reply.await?.response {
             Some(response::Response::Shard(response)) => response.response.ok_or_else(unexpected),
             _ => Err(unexpected()),
         }
@@ -218,10 +218,10 @@ impl Router {
     ///
     /// # Errors
     /// See [`Error`].
-    pub async fn spend(&self, shard: ShardId, spend: Spend) -> Result<Duration, Error> {
-        let request = shard_request::Request::Spend(spend);
+    pub async fn spend(&self, shard: ShardId, spend: Charge) -> Result<Duration, Error> {
+        let request = shard_request::Request::Charge(spend);
         match self.request(shard, request, SPEND_WITHIN).await? {
-            shard_response::Response::Spent(spent) => Ok(Duration::from_micros(spent.wait_us)),
+            shard_response::Response::Charge(spent) => Ok(Duration::from_micros(spent.wait_us)),
             _ => Err(unexpected()),
         }
     }
@@ -229,7 +229,7 @@ impl Router {
     /// Attaches a session at the leader of the user's shard, wherever that is.
     ///
     /// # Errors
-    /// See [`Error`]; a refusal is in the response.
+    /// See [`Error`]; a rejection is in the response.
     pub async fn attach(
         &self,
         request: AttachRequest,
@@ -237,7 +237,7 @@ impl Router {
     ) -> Result<(PushStream, AttachResponse), Error> {
         let shard = ShardId(request.shard);
         let held: Mutex<Option<PushStream>> = Mutex::default();
-        let answer = self.at_leader(shard, within, |node, limit, _| {
+        let reply = self.at_leader(shard, within, |node, limit, _| {
             let request = request.clone();
             let held = &held;
             // Create this before the request is sent: a leader that is elected while the request is on its way must count
@@ -261,7 +261,7 @@ impl Router {
                 })
             }
         });
-        let response = match answer.await?.response {
+        let response = match reply.await?.response {
             Some(response::Response::Attach(response)) => response,
             _ => return Err(unexpected()),
         };
@@ -288,12 +288,12 @@ impl Router {
             && let Some(node) = search.next_node()
         {
             let mut news = self.leaders.news(shard, node);
-            let answer = tokio::select! {
-                answer = attempt(node, left(), search.unreachable()) => {
-                    if let Err(peer::Error::Unreachable(_) | peer::Error::TimedOut(_)) = &answer {
+            let reply = tokio::select! {
+                reply = attempt(node, left(), search.unreachable()) => {
+                    if let Err(peer::Error::Unreachable(_) | peer::Error::TimedOut(_)) = &reply {
                         search.skip(node);
                     }
-                    answer
+                    reply
                 }
                 () = news.moved() => Err(peer::Error::TimedOut(node)),
                 () = search.no_answer_from(node) => {
@@ -301,7 +301,7 @@ impl Router {
                     Err(peer::Error::TimedOut(node))
                 }
             };
-            match judge(shard, node, answer) {
+            match judge(shard, node, reply) {
                 Reaction::Answer(response) => {
                     search.answered(node);
                     return Ok(response);
@@ -326,8 +326,8 @@ impl Router {
 }
 
 /// What an attempt's answer means for the request.
-fn judge(shard: ShardId, node: NodeId, answer: Result<Response, peer::Error>) -> Reaction {
-    let failure = match answer {
+fn judge(shard: ShardId, node: NodeId, reply: Result<Response, peer::Error>) -> Reaction {
+    let failure = match reply {
         Err(peer::Error::Failed(_, failure)) => failure,
         Ok(Response {
             response: Some(response::Response::Failure(failure)),

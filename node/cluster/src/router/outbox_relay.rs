@@ -198,18 +198,18 @@ impl<'a> Pump<'a> {
             return self.forget(inbound).await;
         }
         let proposed = self.propose(inbound, ATTEMPT);
-        let Some(outcome::Outcome::Inbound(answer)) = proposed.await?.outcome else {
+        let Some(outcome::Outcome::Inbound(response)) = proposed.await?.outcome else {
             return Err(Error::Internal(
-                "the destination refused outbox rows".to_owned(),
+                "the destination rejected outbox rows".to_owned(),
             ));
         };
         metrics::DROPPED_OUTBOX_ROWS
             .handle()
-            .increment(answer.dropped);
+            .increment(response.dropped);
         if self.arrived == self.trimmed {
             self.linger.restart();
         }
-        self.arrived = self.arrived.max(answer.number);
+        self.arrived = self.arrived.max(response.number);
         Ok(true)
     }
 

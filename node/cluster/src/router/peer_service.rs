@@ -13,8 +13,8 @@ use roost_proto::peer::media_request::Step;
 use roost_proto::peer::request::Request as Ask;
 use roost_proto::peer::response::Response as Answer;
 use roost_proto::peer::{
-    AttachRequest, ClockResponse, Detach, Grant, HandOverResponse, MediaRequest, Request, Response,
-    ShardRequest, StatusResponse,
+    AttachRequest, ClockResponse, Detach, Grant, MediaRequest, Request, Response, ShardRequest,
+    StatusResponse, TransferLeaderResponse,
 };
 
 use super::Router;
@@ -49,12 +49,12 @@ impl Service for PeerService {
                 answer(async move { handle(&replicas, shard).await }).boxed()
             }
             // The asking leader may not know yet that this node is stopping. Leadership would have to move again at once.
-            Some(Ask::HandOver(_)) if context.health.is_stopping() => {
+            Some(Ask::TransferLeader(_)) if context.health.is_stopping() => {
                 answer(async { Err(Error::NoReplica) }).boxed()
             }
-            Some(Ask::HandOver(hand_over)) => answer(async move {
+            Some(Ask::TransferLeader(hand_over)) => answer(async move {
                 replicas.elect(ReplicaId(hand_over.replica)).await?;
-                Ok(Answer::HandOver(HandOverResponse {}))
+                Ok(Answer::TransferLeader(TransferLeaderResponse {}))
             })
             .boxed(),
             Some(Ask::Clock(_)) => {
@@ -63,7 +63,7 @@ impl Service for PeerService {
                     wall_ms: (context.wall)(),
                     disk_low: context.health.disk_low(),
                     leaving: context.health.is_stopping(),
-                    store_age: Some(context.ages.now()),
+                    sync_count: Some(context.ages.now()),
                     sync_us: sync.as_micros() as u64,
                     disk_slow: replicas.vitals.is_slow(sync),
                     has_files: context.blobs.has_files(),
@@ -92,8 +92,8 @@ impl Service for PeerService {
                 let router = Arc::clone(&self.0);
                 answer(async move { router.recover(&request).await.map(Answer::Recover) }).boxed()
             }
-            Some(Ask::ReadFrozen(read)) => {
-                answer(async move { replicas.read_frozen(read).await.map(Answer::FrozenChunk) })
+            Some(Ask::ReadSnapshotChunk(read)) => {
+                answer(async move { replicas.read_frozen(read).await.map(Answer::SnapshotChunk) })
                     .boxed()
             }
             Some(Ask::ReadChecksum(read)) => {
@@ -161,7 +161,7 @@ async fn relay(
         Err(Error::NotLeader {
             leader: Some(leader),
         }) if unreachable.contains(&leader.to_string()) => leader,
-        answer => return answer,
+        response => return response,
     };
     metrics::FORWARDS.of("relayed").increment(1);
     let known = replicas.get(ShardId(shard.shard));
@@ -169,20 +169,20 @@ async fn relay(
     let request = Request {
         request: Some(Ask::Shard(shard)),
     };
-    let answer = tokio::select! {
-        answer = peers.call(leader, Lane::Traffic, RELAY_MAX, request) => answer.ok(),
+    let response = tokio::select! {
+        response = peers.call(leader, Lane::Traffic, RELAY_MAX, request) => response.ok(),
         Ok(_) = leaders.wait_for(|next| next.is_some_and(|next| next != leader)) => None,
     };
     // Without an answer, the fate of the request is unknown.
-    answer
-        .and_then(|answer| answer.response)
+    response
+        .and_then(|response| response.response)
         .ok_or(Error::Unknown)
 }
 
 /// Not an `async fn`: that would store the awaited future twice, and there is one such future for every call.
 fn answer(answered: impl Future<Output = Result<Answer, Error>>) -> impl Future<Output = Response> {
-    answered.map(|answer| Response {
-        response: Some(answer.unwrap_or_else(|error| Answer::Failure(error.into()))),
+    answered.map(|response| Response {
+        response: Some(response.unwrap_or_else(|error| Answer::Failure(error.into()))),
     })
 }
 

@@ -32,7 +32,7 @@ impl Router {
             tracing::warn!(%shard, %error, "the recovery of a shard is not recorded yet");
         }
         Ok(RecoverResponse {
-            is_under_way: recovered.is_none(),
+            in_progress: recovered.is_none(),
             ..RecoverResponse::default()
         })
     }

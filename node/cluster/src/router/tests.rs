@@ -179,15 +179,15 @@ async fn temporary_errors_are_retried() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn refusals_of_the_leader_are_not_retried() {
-    for (refusal, expected) in [
+async fn rejections_of_the_leader_are_not_retried() {
+    for (rejection, expected) in [
         (
             replica::Error::Overloaded { retry_after_ms: 70 },
             Error::Overloaded { retry_after_ms: 70 },
         ),
         (replica::Error::DiskLow, Error::DiskLow),
     ] {
-        let script = Arc::new(Script::new(move |_, _| failed(refusal.clone())));
+        let script = Arc::new(Script::new(move |_, _| failed(rejection.clone())));
         let error = ask(&router(&script)).await.unwrap_err();
         assert_eq!(error.to_string(), expected.to_string());
         assert_eq!(script.called().len(), 1);
@@ -198,8 +198,8 @@ async fn refusals_of_the_leader_are_not_retried() {
 /// answers.
 #[tokio::test(start_paused = true)]
 async fn a_shard_is_silent_from_a_second_without_an_answer_to_the_next_answer() {
-    let answers = Arc::new(AtomicBool::new(false));
-    let is_up = Arc::clone(&answers);
+    let responses = Arc::new(AtomicBool::new(false));
+    let is_up = Arc::clone(&responses);
     let script = Arc::new(Script::new(move |_, _| {
         is_up.load(Ordering::Relaxed).then(done).flatten()
     }));
@@ -210,7 +210,7 @@ async fn a_shard_is_silent_from_a_second_without_an_answer_to_the_next_answer() 
         assert!(asked.is_err(), "no node answers");
         assert_eq!(router.is_silent(SHARD), silent, "after {patience:?}");
     }
-    answers.store(true, Ordering::Relaxed);
+    responses.store(true, Ordering::Relaxed);
     ask(&router).await.unwrap();
     assert!(!router.is_silent(SHARD));
     assert!(
@@ -223,7 +223,9 @@ async fn a_shard_is_silent_from_a_second_without_an_answer_to_the_next_answer() 
 async fn an_answer_to_another_question_is_an_error() {
     let script = Arc::new(Script::new(|_, _| {
         Some(Response {
-            response: Some(Answer::HandOver(roost_proto::peer::HandOverResponse {})),
+            response: Some(Answer::TransferLeader(
+                roost_proto::peer::TransferLeaderResponse {},
+            )),
         })
     }));
     let error = ask(&router(&script)).await.unwrap_err();

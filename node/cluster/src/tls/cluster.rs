@@ -50,7 +50,7 @@ pub enum Error {
     /// The system gives no random numbers, or the library has a bug.
     #[error("cannot issue this node's certificate: {0}")]
     Certificate(#[from] rcgen::Error),
-    /// The TLS library refuses a certificate that this node issued. This is a bug.
+    /// The TLS library rejects a certificate that this node issued. This is a bug.
     #[error("cannot use this node's certificate: {0}")]
     Tls(#[from] rustls::Error),
 }
@@ -62,7 +62,7 @@ pub struct Trust {
     pub server: Arc<ServerConfig>,
     /// For connections to other nodes. [`name`] gives the name to connect to.
     pub client: Arc<ClientConfig>,
-    /// For clients on this host that refuse to send a password without TLS, while there is no other certificate. It is
+    /// For clients on this host that reject to send a password without TLS, while there is no other certificate. It is
     /// self-signed, so people must confirm it, but only once: it is the same on every node and at every start.
     pub local: Arc<ServerConfig>,
 }
@@ -255,19 +255,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn another_token_is_refused() {
+    async fn another_token_is_rejected() {
         let (ours, other) = (tokens(["secret"]), tokens(["guess"]));
-        let refused = connect(&other, &ours, Some(bob())).await;
+        let rejected = connect(&other, &ours, Some(bob())).await;
         assert!(
-            matches!(refused, Err(TlsError::InvalidCertificate(_))),
-            "{refused:?}"
+            matches!(rejected, Err(TlsError::InvalidCertificate(_))),
+            "{rejected:?}"
         );
         assert!(connect(&[], &[], Some(bob())).await.is_err(), "no token");
     }
 
-    /// The caller trusts the server, so only the server can refuse.
+    /// The caller trusts the server, so only the server can reject.
     #[tokio::test]
-    async fn the_server_refuses_a_stranger() {
+    async fn the_server_rejects_a_stranger() {
         let ours = tokens(["secret"]);
         let server = Trust::issue(&ours, bob()).expect("issued").server;
         let trusting = || {
@@ -282,13 +282,13 @@ mod tests {
             Ok(trusting().with_no_client_auth()),
         ] {
             let client = Arc::new(client.expect("a valid certificate"));
-            let refused = handshake(client, Arc::clone(&server), name(Some(bob()))).await;
+            let rejected = handshake(client, Arc::clone(&server), name(Some(bob()))).await;
             assert!(
                 matches!(
-                    refused,
+                    rejected,
                     Err(TlsError::InvalidCertificate(_) | TlsError::NoCertificatesPresented)
                 ),
-                "{refused:?}"
+                "{rejected:?}"
             );
         }
     }
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn older_versions_of_tls_are_refused() {
+    async fn older_versions_of_tls_are_rejected() {
         let ours = tokens(["secret"]);
         let identity = Identity::issue(&ours, alice()).expect("tokens");
         let client = client(&TLS12)
@@ -319,10 +319,10 @@ mod tests {
             .with_client_auth_cert(identity.chain, identity.key)
             .expect("a valid certificate");
         let server = Trust::issue(&ours, bob()).expect("issued").server;
-        let refused = handshake(Arc::new(client), server, name(Some(bob()))).await;
+        let rejected = handshake(Arc::new(client), server, name(Some(bob()))).await;
         assert!(
-            matches!(refused, Err(TlsError::PeerIncompatible(_))),
-            "{refused:?}"
+            matches!(rejected, Err(TlsError::PeerIncompatible(_))),
+            "{rejected:?}"
         );
     }
 

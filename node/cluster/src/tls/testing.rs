@@ -20,7 +20,7 @@ pub(super) fn client(
         .expect("a supported version")
 }
 
-/// Connects the two, and returns the state of both ends, or the error of the end that refuses.
+/// Connects the two, and returns the state of both ends, or the error of the end that rejects.
 pub(super) async fn handshake(
     client: Arc<ClientConfig>,
     server: Arc<ServerConfig>,
@@ -37,13 +37,13 @@ pub(super) async fn handshake(
     }
 }
 
-/// The end that refuses has the cause. The other end has only the alert that it received, or no error yet.
+/// The end that rejects has the cause. The other end has only the alert that it received, or no error yet.
 fn cause(client: Option<io::Error>, server: Option<io::Error>) -> Error {
     let errors = [client, server].into_iter().flatten();
     let mut errors = errors.filter_map(|error| error.downcast::<Error>().ok());
     errors
         .find(|error| !matches!(error, Error::AlertReceived(_)))
-        .expect("one end has refused")
+        .expect("one end has rejected")
 }
 
 /// A self-signed certificate and its key.

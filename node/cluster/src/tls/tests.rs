@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use roost_admin_client::{Admin, AdminError};
-use roost_client::{Client, Credentials, Options, Trouble, Trust};
+use roost_client::{Client, ConnectionState, Credentials, Options, Trust};
 use rustls::crypto::ring::{self, kx_group};
 use rustls::{ClientConfig, HandshakeKind, NamedGroup};
 use tokio::net::TcpListener;
@@ -81,7 +81,7 @@ async fn reason(dir: &Path, served: &SelfSigned, ca: &str) -> String {
     let client = Client::connect(options).expect("valid options");
     let trouble = tokio::time::timeout(SOON, client.troubled()).await;
     match trouble.expect("an answer") {
-        Some(Trouble::Disconnected(reason)) => reason,
+        Some(ConnectionState::Disconnected(reason)) => reason,
         other => panic!("{other:?}"),
     }
 }
@@ -113,15 +113,15 @@ async fn a_client_checks_the_certificate() {
 }
 
 #[tokio::test]
-async fn a_file_without_authorities_is_refused() {
+async fn a_file_without_authorities_is_rejected() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("empty.pem");
     fs::write(&file, "").expect("written");
     for file in [file, dir.path().join("missing.pem")] {
         let admin = Admin::new(vec!["https://127.0.0.1:1".to_owned()], "token");
         let admin = admin.expect("a valid address");
-        let answer = admin.trust(Trust::File(file)).status().await;
-        assert!(matches!(answer, Err(AdminError::Invalid(_))));
+        let response = admin.trust(Trust::File(file)).status().await;
+        assert!(matches!(response, Err(AdminError::Invalid(_))));
     }
 }
 

@@ -27,7 +27,7 @@ impl Accounts {
     /// Adds a device for the user that a token names, and creates the account at its first login.
     ///
     /// # Errors
-    /// `NO_SIGN_UP` without `app.keys`; `UNAUTHENTICATED` for a token that is expired, foreign or unsigned; `FORBIDDEN` for one that has
+    /// `SIGN_UP_DISABLED` without `app.jwks`; `UNAUTHENTICATED` for a token that is expired, foreign or unsigned; `FORBIDDEN` for one that has
     /// added another device; `INVALID`, `SUSPENDED`, `ALREADY_EXISTS` for the device's name, `TOO_MANY_REQUESTS`, `UNAVAILABLE`.
     pub async fn token_login(
         &self,
@@ -60,7 +60,7 @@ impl Accounts {
     /// a suspension, leave these as they are.
     ///
     /// # Errors
-    /// Refusals of the shard.
+    /// Rejections of the shard.
     pub async fn put_app_user(
         &self,
         user: &UserId,
@@ -95,9 +95,9 @@ impl Accounts {
 
     async fn claims(&self, token: &str) -> Result<Claims, Error> {
         let app = &self.router.context.config.app;
-        if app.keys.is_empty() {
-            let why = "this server has no login by token; its administrator sets app.keys";
-            return Err(client_errors::last(Code::NoSignUp, why));
+        if app.jwks.is_empty() {
+            let why = "this server has no login by token; its administrator sets app.jwks";
+            return Err(client_errors::last(Code::SignUpDisabled, why));
         }
         let check = async |age_max| {
             let reading = self.app_keys.read(age_max).await;

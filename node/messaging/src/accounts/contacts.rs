@@ -12,7 +12,7 @@ use roost_proto::accounts::{
 };
 use roost_proto::peer::{FindUsers, ReadContacts, ReadProfile, shard_request, shard_response};
 use roost_proto::storage::{Access, SetContact, SetProfile, Subscribe, command};
-use roost_proto::v1::{Code, Error, News, Subscription};
+use roost_proto::v1::{Code, Error, PubsubEvent, Subscription};
 use tokio::time::timeout;
 
 use super::pubsub::PROFILE;
@@ -29,7 +29,7 @@ const PROFILES_MAX: usize = 100;
 const PROFILES_AT_ONCE: usize = 25;
 /// How long a call for several profiles waits for one of them.
 const PROFILES_WITHIN: Duration = Duration::from_secs(2);
-/// Bytes of pictures after which an answer takes no further profile. gRPC clients refuse more than 4 MiB by default.
+/// Bytes of pictures after which an answer takes no further profile. gRPC clients reject more than 4 MiB by default.
 const PICTURES_BYTES_MAX: usize = 2 << 20;
 /// Bytes of a person's name.
 pub(super) const NAME_BYTES_MAX: usize = 128;
@@ -63,7 +63,7 @@ impl Accounts {
     /// Adds a person to the contact list, changes the entry, or removes it.
     ///
     /// # Errors
-    /// `INVALID`, `QUEUE_FULL` if the list is full, and refusals of the shard.
+    /// `INVALID`, `QUEUE_FULL` if the list is full, and rejections of the shard.
     pub async fn set_contact(
         &self,
         by: &Identity,
@@ -97,17 +97,17 @@ impl Accounts {
     /// Agrees with a person on who sees when the other one is online.
     ///
     /// # Errors
-    /// `INVALID`, `QUEUE_FULL` if the contact list is full, and refusals of the shard.
+    /// `INVALID`, `QUEUE_FULL` if the contact list is full, and rejections of the shard.
     pub async fn subscribe(&self, by: &Identity, request: SubscribeRequest) -> Result<(), Error> {
         let peer = UserId::parse(&request.user).map_err(invalid)?;
-        if request.step() == Subscription::Unspecified {
+        if request.action() == Subscription::Unspecified {
             return Err(invalid("the request names no step"));
         }
         let command = command::Command::Subscribe(Subscribe {
             user: by.user.to_string(),
             by_device: by.device,
             peer: peer.to_string(),
-            step: request.step,
+            action: request.action,
         });
         self.change(by, command).await
     }
@@ -143,12 +143,12 @@ impl Accounts {
         });
         let caller = by.caller();
         let admitted = self.limiter.admit(&caller, queries.collect()).await?;
-        let answers: Vec<_> = admitted.into_iter().map(Admitted::send).collect();
-        let mut answers = stream::iter(answers).buffer_unordered(ASKED_AT_ONCE);
+        let responses: Vec<_> = admitted.into_iter().map(Admitted::send).collect();
+        let mut responses = stream::iter(responses).buffer_unordered(ASKED_AT_ONCE);
         let mut found = BTreeSet::new();
-        while let Some(answer) = answers.next().await {
-            match answer? {
-                shard_response::Response::FoundUsers(answer) => found.extend(answer.users),
+        while let Some(response) = responses.next().await {
+            match response? {
+                shard_response::Response::FoundUsers(response) => found.extend(response.users),
                 _ => return Err(unexpected()),
             }
         }
@@ -197,7 +197,7 @@ impl Accounts {
         {
             match response.map(|response| response.and_then(profile_in)) {
                 Ok(Ok(profile)) => {
-                    bytes += profile.picture.len();
+                    bytes += profile.avatar.len();
                     found.profiles.insert(user.to_string(), profile);
                 }
                 Ok(Err(error)) if error.code() == Code::TooManyRequests => rejection = Some(error),
@@ -213,12 +213,12 @@ impl Accounts {
     /// Sets what other people see of the user.
     ///
     /// # Errors
-    /// `INVALID` if something is too long, and refusals of the shard.
+    /// `INVALID` if something is too long, and rejections of the shard.
     pub async fn set_profile(&self, by: &Identity, profile: Profile) -> Result<(), Error> {
         self.store_profile(by, profile).await?;
-        let news = News {
+        let news = PubsubEvent {
             topic: PROFILE.to_owned(),
-            ..News::default()
+            ..PubsubEvent::default()
         };
         self.tell_news(by, news, Access::Contacts);
         Ok(())
@@ -231,12 +231,12 @@ impl Accounts {
             ..profile
         };
         check_length("a name", &profile.name, NAME_BYTES_MAX)?;
-        check_picture(&profile.picture, &profile.picture_type)?;
+        check_picture(&profile.avatar, &profile.avatar_type)?;
         let command = command::Command::SetProfile(SetProfile {
             user: by.user.to_string(),
             by_device: by.device,
             profile: Some(Profile {
-                seen_ms: 0,
+                last_seen_ms: 0,
                 ..profile
             }),
         });
@@ -259,7 +259,7 @@ fn profile_in(response: shard_response::Response) -> Result<Profile, Error> {
     }
 }
 
-/// Refuses a picture, or the name of its type, that is too long.
+/// Rejects a picture, or the name of its type, that is too long.
 pub(super) fn check_picture(picture: &[u8], of_type: &str) -> Result<(), Error> {
     check_length("a picture's type", of_type, TYPE_BYTES_MAX)?;
     if picture.len() <= PICTURE_BYTES_MAX {

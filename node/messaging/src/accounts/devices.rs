@@ -33,7 +33,7 @@ impl Accounts {
     /// Draws a code with which a new device can join the account. An earlier code is no longer valid.
     ///
     /// # Errors
-    /// Refusals of the shard.
+    /// Rejections of the shard.
     pub async fn create_link_code(&self, by: &Identity) -> Result<LinkCode, Error> {
         let code = draw_text(LINK_CODE_LETTERS);
         let hash = self.secret().code_hash(by.user.as_str(), &code);
@@ -88,7 +88,7 @@ impl Accounts {
             name: device.name,
             is_caller: device.device == by.device,
             has_password: device.has_password,
-            seen_day: device.seen_day,
+            last_seen_day: device.last_seen_day,
         });
         Ok(DeviceList {
             devices: devices.collect(),
@@ -138,7 +138,7 @@ impl Accounts {
     /// Removes a device of the account. Succeeds if it does not exist.
     ///
     /// # Errors
-    /// Refusals of the shard.
+    /// Rejections of the shard.
     pub async fn remove_device(
         &self,
         by: &Identity,
@@ -155,7 +155,7 @@ impl Accounts {
     /// Blocks another user, who then sees this user offline, or ends the block.
     ///
     /// # Errors
-    /// `INVALID`, and refusals of the shard.
+    /// `INVALID`, and rejections of the shard.
     pub async fn set_blocked(
         &self,
         by: &Identity,

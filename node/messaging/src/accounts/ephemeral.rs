@@ -8,9 +8,11 @@ use futures::{StreamExt as _, stream};
 use prost::Message as _;
 use roost_base::types::UserId;
 use roost_cluster::router::Router;
-use roost_proto::peer::{ReadAccount, ReadContacts, SignalRequest, shard_request, shard_response};
+use roost_proto::peer::{
+    EphemeralRequest, ReadAccount, ReadContacts, shard_request, shard_response,
+};
 use roost_proto::storage::FanOut;
-use roost_proto::v1::{Contact, Presence, Signal, signal};
+use roost_proto::v1::{Contact, EphemeralEvent, Presence, ephemeral_event};
 
 use super::Identity;
 
@@ -69,20 +71,25 @@ impl Audience {
         self,
         router: &Router,
         by: &Identity,
-        said: &signal::Signal,
+        said: &ephemeral_event::Event,
         asks: bool,
     ) -> FanOut {
         // The device itself also hears of what it has published.
-        let is_presence = matches!(said, signal::Signal::Presence(_));
+        let is_presence = matches!(said, ephemeral_event::Event::Presence(_));
         let own = (by.user.to_string(), Some(said.clone()), asks);
         let own = (self.has_other_devices || !is_presence).then_some(own);
         let signals = self.contacts.into_iter().filter_map(|contact| {
             let shown = match said {
                 said if !self.blocked.contains(&contact.user) => Some(said.clone()),
-                signal::Signal::Presence(_) => Some(signal::Signal::Presence(Presence::default())),
+                ephemeral_event::Event::Presence(_) => {
+                    Some(ephemeral_event::Event::Presence(Presence::default()))
+                }
                 _ => None,
             };
-            let (shown, asks) = (shown.filter(|_| contact.is_seen), asks && contact.sees);
+            let (shown, asks) = (
+                shown.filter(|_| contact.is_subscriber),
+                asks && contact.is_subscribed,
+            );
             let is_needed = shown.is_some() || asks;
             is_needed.then_some((contact.user, shown, asks))
         });
@@ -109,7 +116,7 @@ pub(super) async fn appear_offline(router: &Router, by: &Identity, devices: Vec<
             device,
             ..by.clone()
         };
-        let said = signal::Signal::Presence(Presence::default());
+        let said = ephemeral_event::Event::Presence(Presence::default());
         send(router, request(&by, to.to_string(), Some(said), false)).await;
     };
     futures::future::join_all(devices.into_iter().map(offline)).await;
@@ -119,32 +126,32 @@ pub(super) async fn appear_offline(router: &Router, by: &Identity, devices: Vec<
 pub fn request(
     by: &Identity,
     to: String,
-    signal: Option<signal::Signal>,
+    signal: Option<ephemeral_event::Event>,
     asks: bool,
-) -> SignalRequest {
-    SignalRequest {
-        signal: Some(Signal {
+) -> EphemeralRequest {
+    EphemeralRequest {
+        event: Some(EphemeralEvent {
             to,
             from: by.user.to_string(),
             device: by.device,
-            signal,
+            event: signal,
         }),
-        asks,
+        wants_presence: asks,
     }
 }
 
 /// Sends a signal. Returns how many devices it was passed to.
-pub async fn send(router: &Router, said: SignalRequest) -> u32 {
-    let to = said.signal.as_ref().map(|signal| UserId::parse(&signal.to));
+pub async fn send(router: &Router, said: EphemeralRequest) -> u32 {
+    let to = said.event.as_ref().map(|signal| UserId::parse(&signal.to));
     let Some(Ok(to)) = to else {
         return 0;
     };
-    let request = shard_request::Request::Signal(Box::new(said));
+    let request = shard_request::Request::Ephemeral(Box::new(said));
     match router
         .request(router.shard_of(&to), request, LATE_AFTER)
         .await
     {
-        Ok(shard_response::Response::Signal(passed)) => passed.devices,
+        Ok(shard_response::Response::Ephemeral(passed)) => passed.devices,
         Ok(_) => 0,
         Err(error) => {
             tracing::debug!(%error, "a signal is lost");

@@ -7,10 +7,10 @@ use roost_base::types::UserId;
 use roost_client::clean_name;
 use roost_cluster::router::client_errors;
 use roost_proto::accounts::{
-    ChangeGroupRequest, CreateGroupRequest, GetGroupTicksRequest, Group, GroupInvite, GroupList,
-    GroupTicks, JoinGroupRequest,
+    ChangeGroupRequest, CreateGroupRequest, GetGroupReceiptsRequest, Group, GroupInvite, GroupList,
+    GroupReceipts, JoinGroupRequest,
 };
-use roost_proto::peer::{ReadGroup, ReadGroupTicks, ReadGroups, shard_request, shard_response};
+use roost_proto::peer::{ReadGroup, ReadGroupReceipts, ReadGroups, shard_request, shard_response};
 use roost_proto::storage::change_group::Action;
 use roost_proto::storage::{ChangeGroup, GroupEdit, command};
 use roost_proto::v1::{Code, Error};
@@ -33,7 +33,7 @@ impl Accounts {
     /// Creates a group, or finds the one that an earlier attempt has created.
     ///
     /// # Errors
-    /// `INVALID`, also for too many members, `ALREADY_EXISTS`, and refusals of the shard.
+    /// `INVALID`, also for too many members, `ALREADY_EXISTS`, and rejections of the shard.
     pub async fn create_group(
         &self,
         by: &Identity,
@@ -71,8 +71,8 @@ impl Accounts {
     ) -> Result<(), Error> {
         let name = checked_name(&request.name)?;
         check_names(request.add.len() + request.remove.len() + request.roles.len())?;
-        if let Some(new) = &request.picture {
-            check_picture(&new.picture, &new.picture_type)?;
+        if let Some(new) = &request.avatar {
+            check_picture(&new.avatar, &new.avatar_type)?;
         }
         let group = parse(&request.group)?;
         let edit = GroupEdit {
@@ -81,7 +81,7 @@ impl Accounts {
             remove: parsed(&request.remove)?,
             roles: request.roles,
             only_admins_post: request.only_admins_post,
-            picture: request.picture,
+            avatar: request.avatar,
         };
         self.act(by, &group, Action::Edit(edit)).await
     }
@@ -210,23 +210,23 @@ impl Accounts {
     ///
     /// # Errors
     /// `NOT_FOUND` if the user has not sent such a message, or it is too old.
-    pub async fn group_ticks(
+    pub async fn group_receipts(
         &self,
         by: &Identity,
-        request: GetGroupTicksRequest,
-    ) -> Result<GroupTicks, Error> {
+        request: GetGroupReceiptsRequest,
+    ) -> Result<GroupReceipts, Error> {
         let id = parse(&request.group)?;
-        let request = shard_request::Request::ReadGroupTicks(ReadGroupTicks {
+        let request = shard_request::Request::ReadGroupReceipts(ReadGroupReceipts {
             group: request.group,
             by: by.user.to_string(),
             seq: request.seq,
         });
         match self.ask(by.caller(), &id, request).await? {
-            shard_response::Response::GroupTicks(ticks) if ticks.recipients == 0 => {
+            shard_response::Response::GroupReceipts(ticks) if ticks.recipients == 0 => {
                 let why = "you have sent no such message to this group, or more than 30 days ago";
                 Err(client_errors::last(Code::NotFound, why))
             }
-            shard_response::Response::GroupTicks(ticks) => Ok(ticks),
+            shard_response::Response::GroupReceipts(ticks) => Ok(ticks),
             _ => Err(unexpected()),
         }
     }
@@ -258,7 +258,7 @@ fn parsed(users: &[String]) -> Result<Vec<String>, Error> {
     users.collect::<Result<_, _>>().map_err(invalid)
 }
 
-/// Refuses a call before it costs anything. The shard refuses it, too.
+/// Rejects a call before it costs anything. The shard rejects it, too.
 fn check_names(names: usize) -> Result<(), Error> {
     if names <= NAMES_MAX {
         Ok(())

@@ -81,20 +81,20 @@ impl KeySet {
         last.times = Some((began, Instant::now()));
         match read {
             Ok(keys) => last.keys = Arc::new(keys),
-            Err(error) => tracing::warn!(error = format!("{error:#}"), "cannot read app.keys"),
+            Err(error) => tracing::warn!(error = format!("{error:#}"), "cannot read app.jwks"),
         }
         *self.last.lock() = last;
     }
 
     async fn fetch(&self) -> anyhow::Result<Keys> {
         let json = if self.source.contains("://") {
-            let answer = http_client::client(&self.source)?
+            let response = http_client::client(&self.source)?
                 .get(&self.source)
                 .send()
                 .await;
-            let answer = answer.and_then(reqwest::Response::error_for_status);
-            let answer = answer.map_err(reqwest::Error::without_url)?;
-            let json = http_client::body(answer, KEY_SET_BYTES_MAX).await?;
+            let response = response.and_then(reqwest::Response::error_for_status);
+            let response = response.map_err(reqwest::Error::without_url)?;
+            let json = http_client::body(response, KEY_SET_BYTES_MAX).await?;
             json.context("the answer is too large")?
         } else {
             tokio::fs::read(&self.source).await?

@@ -51,7 +51,7 @@ impl Accounts {
         Self {
             sms: router.context.config.sms.clone(),
             limiter,
-            app_keys: KeySet::new(&router.context.config.app.keys),
+            app_keys: KeySet::new(&router.context.config.app.jwks),
             router,
         }
     }

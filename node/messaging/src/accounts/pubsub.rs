@@ -5,7 +5,7 @@ use std::sync::Arc;
 use roost_base::types::UserId;
 use roost_proto::peer::{Published, ReadPublished, shard_request, shard_response};
 use roost_proto::storage::{Access, FanOut, Publish, Retract, TopicOptions, command};
-use roost_proto::v1::{Error, News, signal};
+use roost_proto::v1::{Error, PubsubEvent, ephemeral_event};
 use roost_state::shard::{TOPIC_DEFAULT, TOPIC_PRIVATE};
 
 use super::ephemeral::Audience;
@@ -34,7 +34,7 @@ impl Accounts {
     /// Publishes an item, or replaces it. `options` are those of its topic from now on; `None` leaves them.
     ///
     /// # Errors
-    /// `INVALID`, `QUEUE_FULL` if the user has published too much, and refusals of the shard.
+    /// `INVALID`, `QUEUE_FULL` if the user has published too much, and rejections of the shard.
     pub async fn publish(
         &self,
         by: &Identity,
@@ -50,7 +50,7 @@ impl Accounts {
             Some(_) => options,
             None => self.topic_options(by, &item.topic).await?,
         };
-        let news = News {
+        let news = PubsubEvent {
             topic: item.topic.clone(),
             item: item.id.clone(),
             is_deleted: false,
@@ -73,14 +73,14 @@ impl Accounts {
     /// Deletes an item, or the whole topic if `item` is empty.
     ///
     /// # Errors
-    /// Refusals of the shard.
+    /// Rejections of the shard.
     pub async fn retract(&self, by: &Identity, topic: String, item: String) -> Result<(), Error> {
         check_name(&topic)?;
         check_name(&item)?;
         let Some(known) = self.topic_options(by, &topic).await? else {
             return Ok(());
         };
-        let news = News {
+        let news = PubsubEvent {
             topic: topic.clone(),
             item: item.clone(),
             is_deleted: true,
@@ -141,7 +141,7 @@ impl Accounts {
     /// Stores a note of a device for itself, in one of the topics for notes. An empty text deletes it.
     ///
     /// # Errors
-    /// `INVALID` if the note is too long, and refusals of the shard.
+    /// `INVALID` if the note is too long, and rejections of the shard.
     pub async fn set_note(&self, by: &Identity, topic: &str, text: String) -> Result<(), Error> {
         let (user, item) = (by.user.to_string(), by.device.to_string());
         let topic = topic.to_owned();
@@ -183,7 +183,7 @@ impl Accounts {
 
     /// Tells the connected devices of all users who may read the news, in the background. While the
     /// user's fan-out rate is in debt, the signals are dropped.
-    pub(super) fn tell_news(&self, by: &Identity, news: News, access: Access) {
+    pub(super) fn tell_news(&self, by: &Identity, news: PubsubEvent, access: Access) {
         let (router, by) = (Arc::clone(&self.router), by.clone());
         let (limiter, user) = (Arc::clone(&self.limiter), by.user.clone());
         let stopping = router.context.shutdown.clone();
@@ -193,9 +193,9 @@ impl Accounts {
             };
             let audience = match access {
                 Access::Owner | Access::Unspecified => audience.alone(),
-                Access::Contacts | Access::Everybody => audience,
+                Access::Contacts | Access::Public => audience,
             };
-            let news = signal::Signal::News(news);
+            let news = ephemeral_event::Event::Pubsub(news);
             audience.tell(&router, &by, &news, false).await
         };
         let telling = async move { drop(limiter.broadcast(&user, telling).await) };

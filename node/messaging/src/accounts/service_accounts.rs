@@ -7,7 +7,7 @@ use roost_base::types::UserId;
 use roost_cluster::listener::Connection;
 use roost_cluster::router::client_errors;
 use roost_proto::admin::ChangeServiceResponse;
-use roost_proto::storage::{ChangeService, Read, Right, Service, ServiceChange, command};
+use roost_proto::storage::{ChangeService, Read, Scope, Service, ServiceChange, command};
 use roost_proto::v1::{Code, Error, ReadMark};
 
 use super::{Accounts, Credential, Identity};
@@ -26,7 +26,7 @@ impl Accounts {
         &self,
         connection: &Connection,
         token: &str,
-        right: Right,
+        right: Scope,
     ) -> Result<Identity, Error> {
         let (origin, budget) = (self.origin(connection), Budget::FailedLogins);
         let caller = Caller::Network(origin);
@@ -50,7 +50,7 @@ impl Accounts {
         let Some(known) = tokens.iter().find(|it| Hash::stored(&it.hash) == hash) else {
             return wrong().await;
         };
-        let has_right = known.rights().any(|own| own == right);
+        let has_right = known.scopes().any(|own| own == right);
         connection.trust();
         if account.suspended {
             return Err(client_errors::last(
@@ -77,7 +77,7 @@ impl Accounts {
     /// Marks chats of a service as read.
     ///
     /// # Errors
-    /// As [`Accounts::log_in`], and the first refusal of a mark.
+    /// As [`Accounts::log_in`], and the first rejection of a mark.
     pub async fn mark_read(&self, service: &UserId, marks: Vec<ReadMark>) -> Result<(), Error> {
         let credential = self.service_credential(service);
         let (by, known) = self.log_in(&Connection::default(), credential).await?;
@@ -87,7 +87,7 @@ impl Accounts {
                 device: by.device,
                 from: mark.from,
                 up_to: mark.up_to,
-                place: mark.place,
+                message_ref: mark.message_ref,
                 copies: known.has_other_devices,
             });
             self.change(&by, read)
@@ -98,7 +98,7 @@ impl Accounts {
     /// Changes a service for an administrator.
     ///
     /// # Errors
-    /// Refusals of the shard.
+    /// Rejections of the shard.
     pub async fn change_service(
         &self,
         service: &UserId,

@@ -19,7 +19,7 @@ impl Accounts {
     /// Sends a PIN to a phone number. The answer is the same whether or not the number has an account.
     ///
     /// # Errors
-    /// `NO_SIGN_UP` if this cluster sends no PINs, or none to this country; `INVALID`; `TOO_MANY_REQUESTS`.
+    /// `SIGN_UP_DISABLED` if this cluster sends no PINs, or none to this country; `INVALID`; `TOO_MANY_REQUESTS`.
     pub async fn request_pin(
         &self,
         connection: &Connection,
@@ -27,13 +27,13 @@ impl Accounts {
     ) -> Result<RequestPinResponse, Error> {
         if self.sms.provider == SmsProvider::Off {
             let why = "this server sends no PINs; its administrator adds accounts";
-            return Err(client_errors::last(Code::NoSignUp, why));
+            return Err(client_errors::last(Code::SignUpDisabled, why));
         }
         let phone = phone::parse(&request.phone, phone::country(&request.country)?)
             .ok_or_else(|| invalid("not a phone number with country code, like +4915112345678"))?;
         if !self.sms.allows(phone.as_str()) {
             let why = "this server sends no PINs to this country";
-            return Err(client_errors::last(Code::NoSignUp, why));
+            return Err(client_errors::last(Code::SignUpDisabled, why));
         }
         if request.secret.len() != SECRET_BYTES {
             return Err(invalid(

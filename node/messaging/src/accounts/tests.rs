@@ -76,7 +76,7 @@ async fn the_shard_gets_no_pin() {
 
     let proposed = script.proposed();
     let [
-        command::Command::TakeText(_),
+        command::Command::ReserveSms(_),
         command::Command::RequestPin(request),
         tries @ ..,
     ] = &proposed[..]
@@ -112,13 +112,13 @@ async fn only_some_countries_sign_up() {
         let requested = accounts.request_pin(&connection, request);
         requested.await.map_err(|error| error.code()).err()
     };
-    assert_eq!(ask(&accounts, ANN).await, Some(Code::NoSignUp));
+    assert_eq!(ask(&accounts, ANN).await, Some(Code::SignUpDisabled));
     assert_eq!(ask(&accounts, "billing").await, Some(Code::Invalid));
     assert_eq!(ask(&accounts, "+43 664 1234567").await, None);
     accounts.sms = Sms::default();
     assert_eq!(
         ask(&accounts, "+43 664 1234567").await,
-        Some(Code::NoSignUp)
+        Some(Code::SignUpDisabled)
     );
     assert_eq!(script.proposed().len(), 2, "one text, for one request");
 }

@@ -82,11 +82,15 @@ pub(crate) fn builder() -> ClientBuilder {
 /// # Errors
 /// When the connection breaks, or the call's time is over.
 pub(crate) async fn body(
-    mut answer: Response,
+    mut response: Response,
     bytes_max: usize,
 ) -> reqwest::Result<Option<Vec<u8>>> {
     let mut body = Vec::new();
-    while let Some(part) = answer.chunk().await.map_err(reqwest::Error::without_url)? {
+    while let Some(part) = response
+        .chunk()
+        .await
+        .map_err(reqwest::Error::without_url)?
+    {
         if body.len() + part.len() > bytes_max {
             return Ok(None);
         }
@@ -116,7 +120,7 @@ pub(crate) fn read_secret(setting: &'static str, path: &Path) -> Result<String, 
 }
 
 /// Signs the call of a webhook. `timestamp` is in seconds since the Unix epoch; the signature covers it, so that the webhook can
-/// refuse old calls.
+/// reject old calls.
 pub(crate) fn signed(
     call: RequestBuilder,
     secret: &str,

@@ -25,8 +25,8 @@ use roost_base::limits::{Gcra, prune};
 use roost_base::types::{CANARY, ShardId, UserId, user_hash};
 use roost_base::{config, metrics};
 use roost_cluster::router::{Router, client_errors};
-use roost_proto::peer::Spend;
-use roost_proto::peer::spend::Mode;
+use roost_proto::peer::Charge;
+use roost_proto::peer::charge::Mode;
 use roost_proto::storage::{FanOut, Outcome};
 use roost_proto::v1::{Code, Error};
 use roost_state::shard::groups::group_receipts::MEMBERS_MAX;
@@ -76,7 +76,7 @@ struct Sent {
     /// writing to one.
     fan_out: Meter,
     devices: BTreeMap<u32, Gcra>,
-    /// When the last refused message may come again.
+    /// When the last rejected message may come again.
     next_return: Instant,
 }
 
@@ -236,8 +236,8 @@ impl SendRates {
     fn tell(&self, user: &Arc<UserRate>, sent: Duration, budget: Budget) {
         let (router, user) = (Arc::clone(&self.router), Arc::clone(user));
         let stopping = router.context.shutdown.clone();
-        let spend = Spend {
-            who: user.user,
+        let spend = Charge {
+            payer: user.user,
             budget: budget as u32,
             cost_us: sent.as_micros() as u64,
             // What one node tells comes in lumps.
@@ -350,7 +350,7 @@ impl Meter {
 }
 
 impl Sent {
-    /// The time after which a refused message may come again. `wait` is the time until the rate allows any message.
+    /// The time after which a rejected message may come again. `wait` is the time until the rate allows any message.
     fn advise(&mut self, now: Instant, wait: Duration, cost: Duration) -> Duration {
         let after_the_last = self.next_return + cost;
         self.next_return = after_the_last.max(now + wait).min(now + WAIT_MAX);
@@ -393,7 +393,7 @@ mod tests {
         taken.map_err(|error| Duration::from_millis(error.retry_after_ms))
     }
 
-    /// How many messages pass before one is refused.
+    /// How many messages pass before one is rejected.
     fn send_all(
         rates: &SendRates,
         device: u32,
@@ -409,7 +409,7 @@ mod tests {
         (0..100_000).take_while(take).count()
     }
 
-    /// Regression: after two pictures to a large group, messages to single people were refused for seconds.
+    /// Regression: after two pictures to a large group, messages to single people were rejected for seconds.
     #[tokio::test(start_paused = true)]
     async fn the_cost_of_groups_delays_only_messages_to_groups() {
         let rates = rates(100, 0);
@@ -453,14 +453,14 @@ mod tests {
         assert!(rates(1, 1).of(&user("canary-0badcafe"), 1).is_none());
     }
 
-    /// Goal: messages over the rate do not come again all at once. Method: each waits as it is told, and none is refused twice.
+    /// Goal: messages over the rate do not come again all at once. Method: each waits as it is told, and none is rejected twice.
     #[tokio::test(start_paused = true)]
-    async fn refused_messages_come_again_one_after_the_other() {
+    async fn rejected_messages_come_again_one_after_the_other() {
         let rates = rates(10, 0);
         assert_eq!(send_all(&rates, 1, 0, false), 100);
         let rate = rates.of(&user("alice"), 1).expect("limited");
-        let refused = |_| take(&rates, &rate, false).expect_err("over the rate");
-        let waits: Vec<Duration> = (0..50).map(refused).collect();
+        let rejected = |_| take(&rates, &rate, false).expect_err("over the rate");
+        let waits: Vec<Duration> = (0..50).map(rejected).collect();
         assert!(waits.is_sorted() && waits[49] >= Duration::from_secs(4));
         let start = Instant::now();
         for wait in waits {

@@ -23,8 +23,8 @@ use roost_base::limits::{KeyedRateLimiter, KeyedSemaphore, Quota};
 use roost_base::types::{ShardId, UserId, user_hash};
 use roost_base::{admission, config, metrics};
 use roost_cluster::router::{Router, client_errors};
-use roost_proto::peer::spend::Mode;
-use roost_proto::peer::{Spend, shard_request, shard_response};
+use roost_proto::peer::charge::Mode;
+use roost_proto::peer::{Charge, shard_request, shard_response};
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{FanOut, Outcome, Send, outcome};
 use roost_proto::v1::{Code, Error};
@@ -274,7 +274,7 @@ impl Limiter {
     ) -> Result<Outcome, Error> {
         match self.router.propose(shard, command, within).await {
             Ok(Outcome {
-                outcome: Some(outcome::Outcome::Refused(error)),
+                outcome: Some(outcome::Outcome::Rejected(error)),
                 ..
             }) => Err(error),
             Ok(outcome) => Ok(outcome),
@@ -372,9 +372,9 @@ impl Caller {
     }
 }
 
-fn spend(who: u64, budget: Budget, quota: Quota, units: usize, mode: Mode) -> Spend {
-    Spend {
-        who,
+fn spend(who: u64, budget: Budget, quota: Quota, units: usize, mode: Mode) -> Charge {
+    Charge {
+        payer: who,
         budget: budget as u32,
         cost_us: quota.cost(units).as_micros() as u64,
         burst_us: quota.burst.as_micros() as u64,

@@ -13,9 +13,9 @@ use roost_base::admission::Budget;
 use roost_base::limits::Quota;
 use roost_base::types::ShardId;
 use roost_cluster::router::client_errors;
-use roost_proto::peer::spend::Mode;
+use roost_proto::peer::charge::Mode;
 use roost_proto::storage::command::Command;
-use roost_proto::storage::{Outcome, TakeText};
+use roost_proto::storage::{Outcome, ReserveSms};
 use roost_proto::v1::{Code, Error};
 
 use super::{Caller, Limiter, spend, too_many};
@@ -98,7 +98,7 @@ impl Limiter {
 
     async fn count_sms(&self, ledger: ShardId, is_refund: bool) -> Result<(), Error> {
         let request = rand::random();
-        let command = Command::TakeText(TakeText { request, is_refund });
+        let command = Command::ReserveSms(ReserveSms { request, is_refund });
         self.submit(ledger, command, LEDGER_TIMEOUT).await.map(drop)
     }
 

@@ -1,6 +1,6 @@
 //! The S3 bucket of a cluster whose files have outgrown its disks. The object of a file is named `CLUSTER/SHARD/ID`, behind the path in
 //! `media.bucket`, because several clusters may use one bucket. A running cluster also rewrites the
-//! empty object `CLUSTER/heartbeat`, so that `roost bucket delete` can refuse to delete its files.
+//! empty object `CLUSTER/heartbeat`, so that `roost bucket delete` can reject to delete its files.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

@@ -165,7 +165,7 @@ impl Media {
     /// Begins an upload. Returns the file's id.
     ///
     /// # Errors
-    /// `TOO_LARGE`, `INVALID`, `QUEUE_FULL` if the user's files take too much room, and refusals of the shard.
+    /// `TOO_LARGE`, `INVALID`, `QUEUE_FULL` if the user's files take too much room, and rejections of the shard.
     pub async fn begin(&self, by: &Identity, new: NewFile) -> Result<String, Error> {
         self.begin_as(by.caller(), by, new).await
     }
@@ -203,9 +203,9 @@ impl Media {
     /// Deletes a file of this user.
     ///
     /// # Errors
-    /// Refusals of the shard.
+    /// Rejections of the shard.
     pub async fn forget(&self, by: &Identity, id: &str) -> Result<(), Error> {
-        self.change(by, id, change_media::Step::Forget(true))
+        self.change(by, id, change_media::Step::Delete(true))
             .await?;
         if let Some(blob) = BlobId::parse(id) {
             self.delete((by.shard, blob)).await;
@@ -218,7 +218,7 @@ impl Media {
         let nodes = self.holders(key.0);
         let calls = nodes
             .iter()
-            .map(|node| self.call(*node, key, Step::Forget(true), BLOCK_WITHIN));
+            .map(|node| self.call(*node, key, Step::Delete(true), BLOCK_WITHIN));
         join_all(calls).await;
         if let Some(bucket) = &self.bucket {
             bucket.delete(key).await;
@@ -228,7 +228,7 @@ impl Media {
     /// Lets another user, or a group, read a file of this user.
     ///
     /// # Errors
-    /// `FORBIDDEN` if the file has another reader. Other refusals of the shard.
+    /// `FORBIDDEN` if the file has another reader. Other rejections of the shard.
     pub async fn share(&self, by: &Identity, id: &str, reader: &UserId) -> Result<(), Error> {
         let share = change_media::Step::Share(reader.to_string());
         self.change(by, id, share).await
@@ -364,8 +364,8 @@ impl Media {
         };
         let row = found.ok_or_else(absent)?;
         let may_read = by.user == owner
-            || (row.is_whole && row.reader == by.user.as_str())
-            || (row.is_whole && !self.members(by, &row.reader).await?.is_empty());
+            || (row.is_complete && row.reader == by.user.as_str())
+            || (row.is_complete && !self.members(by, &row.reader).await?.is_empty());
         let file = File {
             shard,
             id: blob,
@@ -435,8 +435,8 @@ impl Media {
             .await
         {
             Ok(Response {
-                response: Some(response::Response::Media(answer)),
-            }) => Some(answer),
+                response: Some(response::Response::Media(response)),
+            }) => Some(response),
             Ok(_) => None,
             Err(error) => {
                 tracing::debug!(%error, "a node does not answer for a file");
@@ -473,9 +473,9 @@ impl Media {
         let others = placement.nodes().keys();
         let others = others.filter(|node| !holders.contains(node));
         for node in holders.iter().chain(others) {
-            let answer = self.call(*node, key, Step::Read(number), BLOCK_WITHIN);
-            if let Some(answer) = answer.await.filter(|answer| answer.is_whole) {
-                return Some(answer.block);
+            let response = self.call(*node, key, Step::Read(number), BLOCK_WITHIN);
+            if let Some(response) = response.await.filter(|response| response.is_complete) {
+                return Some(response.block);
             }
         }
         None

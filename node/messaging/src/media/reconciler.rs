@@ -1,6 +1,6 @@
 //! Keeps the files on this node's disk as the shards know them: deletes what no row needs, and fetches copies that are missing.
 //!
-//! All times follow from `storage.reclaim_ms`, within which deleted files must be gone.
+//! All times follow from `storage.purge_deadline_ms`, within which deleted files must be gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -42,9 +42,9 @@ fn fetch_for(media: &Media) -> Duration {
     reclaim(media) / 12
 }
 
-/// `storage.reclaim_ms`.
+/// `storage.purge_deadline_ms`.
 pub(super) fn reclaim(media: &Media) -> Duration {
-    Duration::from_millis(media.context().config.storage.reclaim_ms)
+    Duration::from_millis(media.context().config.storage.purge_deadline_ms)
 }
 
 /// Files that a shard's leader is asked about in one request.
@@ -153,9 +153,10 @@ async fn has_moved(media: &Media, key: BlobKey) -> bool {
     let nodes = media.holders(key.0);
     let looks = nodes
         .iter()
-        .map(|node| media.call(*node, key, Step::Look(true), BLOCK_WITHIN));
-    let mut answers = join_all(looks).await.into_iter();
-    !nodes.is_empty() && answers.all(|answer| answer.is_some_and(|answer| answer.is_whole))
+        .map(|node| media.call(*node, key, Step::Stat(true), BLOCK_WITHIN));
+    let mut responses = join_all(looks).await.into_iter();
+    !nodes.is_empty()
+        && responses.all(|response| response.is_some_and(|response| response.is_complete))
 }
 
 /// Fetches the files that this node's replicas know and its disk lacks.
@@ -198,7 +199,7 @@ async fn is_here(
 ) -> io::Result<bool> {
     let look = move |blobs: &Blobs| blobs.look(key.0, key.1);
     let stored = on_disk(&media.context().blobs, look).await?;
-    if stored.is_whole || !row.is_whole {
+    if stored.is_whole || !row.is_complete {
         return Ok(true);
     }
     Ok(may_fetch && fetch(media, key, row).await?)

@@ -79,7 +79,7 @@ async fn move_page(
     page: MediaPage,
 ) -> Result<()> {
     let waiting = page.into_iter();
-    let waiting = waiting.filter(|(_, _, row)| row.is_whole && !row.is_in_bucket);
+    let waiting = waiting.filter(|(_, _, row)| row.is_complete && !row.is_in_bucket);
     let moves = waiting.map(|(owner, id, row)| async move {
         let Some(blob) = BlobId::parse(&id) else {
             return Ok(());

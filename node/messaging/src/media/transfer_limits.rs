@@ -13,7 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 const TRANSFERS_MAX: usize = 1_024;
 /// Those of one client. Further ones get `TOO_MANY_REQUESTS`.
 const OF_ONE_MAX: usize = 64;
-/// When a refused client may try again.
+/// When a rejected client may try again.
 const RETRY_MS: u64 = 1_000;
 
 /// Number of a client's transfers that may read ahead. Further ones hold one block at a time.

@@ -28,19 +28,19 @@ impl Media {
     /// # Errors
     /// `UNAVAILABLE` without a majority.
     pub async fn stored(&self, file: &File) -> Result<u64, Error> {
-        if file.row.is_whole {
+        if file.row.is_complete {
             return Ok(file.row.size);
         }
         let nodes = self.holders(file.shard);
         let key = (file.shard, file.id);
         let looks = nodes
             .iter()
-            .map(|node| self.call(*node, key, Step::Look(true), BLOCK_WITHIN));
+            .map(|node| self.call(*node, key, Step::Stat(true), BLOCK_WITHIN));
         let mut stored: Vec<u64> = join_all(looks)
             .await
             .into_iter()
             .flatten()
-            .map(|answer| answer.stored.min(file.row.size - 1))
+            .map(|response| response.stored.min(file.row.size - 1))
             .collect();
         stored.sort_unstable_by(|a, b| b.cmp(a));
         let majority = nodes.len() / 2;
@@ -103,10 +103,10 @@ impl Writer {
             checksum: crc32c::crc32c(&bytes),
             bytes,
         });
-        let answers = self.call_all(step, BLOCK_WITHIN).await;
-        self.nodes = answers
+        let responses = self.call_all(step, BLOCK_WITHIN).await;
+        self.nodes = responses
             .into_iter()
-            .filter(|(_, answer)| answer.stored >= end)
+            .filter(|(_, response)| response.stored >= end)
             .map(|(node, _)| node)
             .collect();
         if self.nodes.len() < self.majority {
@@ -129,8 +129,8 @@ impl Writer {
     async fn call_all(&self, step: Step, within: Duration) -> Vec<(NodeId, MediaResponse)> {
         let key = (self.file.shard, self.file.id);
         let calls = self.nodes.iter().map(async |node| {
-            let answer = self.media.call(*node, key, step.clone(), within).await;
-            answer.map(|answer| (*node, answer))
+            let response = self.media.call(*node, key, step.clone(), within).await;
+            response.map(|response| (*node, response))
         });
         join_all(calls).await.into_iter().flatten().collect()
     }
@@ -149,7 +149,7 @@ impl Writer {
         let sealed = self
             .call_all(Step::Seal(self.file.row.size), SEAL_WITHIN)
             .await;
-        let digests = || sealed.iter().map(|(_, answer)| &answer.digest);
+        let digests = || sealed.iter().map(|(_, response)| &response.digest);
         let agreed = digests().find(|digest| {
             let same = digests().filter(|other| other == digest);
             digest.len() == DIGEST_BYTES && same.count() >= self.majority
@@ -162,7 +162,7 @@ impl Writer {
             let why = "the content has another SHA-256 than announced; the file is deleted";
             return Err(client_errors::last(Code::Invalid, why));
         }
-        let whole = change_media::Step::Whole(digest);
+        let whole = change_media::Step::Complete(digest);
         self.media.change(&self.by, &id, whole).await
     }
 }

@@ -12,7 +12,7 @@ use super::jwt::Key;
 use super::{Call, Error};
 use crate::jobs::http_client::{Unusable, builder};
 
-/// Apple refuses tokens that are older than an hour, and those that are renewed more often than every 20 minutes.
+/// Apple rejects tokens that are older than an hour, and those that are renewed more often than every 20 minutes.
 const TOKEN_MS: u64 = 40 * 60 * 1000;
 
 pub(super) struct Apns {
@@ -79,17 +79,17 @@ impl Apns {
             .header("apns-expiration", expires_at)
             .header("apns-collapse-id", "messages")
             .body(body.to_string());
-        let answer = request.send().await;
-        let answer = answer.map_err(|error| Error::NoAnswer(error.without_url()))?;
-        match answer.status() {
+        let response = request.send().await;
+        let response = response.map_err(|error| Error::NoAnswer(error.without_url()))?;
+        match response.status() {
             status if status.is_success() => Ok(()),
             StatusCode::GONE => Err(Error::InvalidToken),
             status => {
-                let reason = answer.text().await.unwrap_or_default();
+                let reason = response.text().await.unwrap_or_default();
                 let reason: Value = serde_json::from_str(&reason).unwrap_or_default();
                 match reason["reason"].as_str() {
                     Some("BadDeviceToken" | "DeviceTokenNotForTopic") => Err(Error::InvalidToken),
-                    _ => Err(Error::Refused { status }),
+                    _ => Err(Error::Rejected { status }),
                 }
             }
         }

@@ -81,7 +81,7 @@ impl Fcm {
                 if reason.contains("UNREGISTERED") || status == StatusCode::BAD_REQUEST {
                     Err(Error::InvalidToken)
                 } else {
-                    Err(Error::Refused { status })
+                    Err(Error::Rejected { status })
                 }
             }
         }
@@ -110,7 +110,7 @@ impl Fcm {
         let answered = answer(self.http.post(&self.token_url).form(&form)).await;
         let answered = answered.map_err(|error| match error {
             Error::NoAnswer(_) => error,
-            _ => Error::Login("the account's key is refused"),
+            _ => Error::Login("the account's key is rejected"),
         })?;
         let text = answered.text().await;
         let text = text.map_err(|error| Error::NoAnswer(error.without_url()))?;

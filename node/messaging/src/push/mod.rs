@@ -39,7 +39,7 @@ enum Error {
     #[error("the push service does not answer")]
     NoAnswer(#[source] reqwest::Error),
     #[error("the push service answers {status}")]
-    Refused { status: StatusCode },
+    Rejected { status: StatusCode },
     #[error("the push service does not know the token any more")]
     InvalidToken,
     /// Google's server that exchanges the account's key for an access token.
@@ -52,7 +52,7 @@ impl Error {
     fn pause_ms(&self, failures: u32) -> u64 {
         match self {
             // The reason is a wrong setting, which the operator will correct some time.
-            Self::Refused { status } if status.is_client_error() => RETRY_MS << failures.min(7),
+            Self::Rejected { status } if status.is_client_error() => RETRY_MS << failures.min(7),
             _ => RETRY_MS.min(FIRST_RETRY_MS << failures.min(7)),
         }
     }
@@ -227,11 +227,11 @@ impl Service for Wakes {
 
 /// Calls a service, and turns its answer into a result.
 async fn answer(call: RequestBuilder) -> Result<Response, Error> {
-    let answer = call.send().await;
-    let answer = answer.map_err(|error| Error::NoAnswer(error.without_url()))?;
-    match answer.status() {
-        status if status.is_success() => Ok(answer),
+    let response = call.send().await;
+    let response = response.map_err(|error| Error::NoAnswer(error.without_url()))?;
+    match response.status() {
+        status if status.is_success() => Ok(response),
         StatusCode::GONE => Err(Error::InvalidToken),
-        status => Err(Error::Refused { status }),
+        status => Err(Error::Rejected { status }),
     }
 }

@@ -35,7 +35,7 @@ struct Server {
 }
 
 impl Server {
-    async fn start(is_http2: bool, answer: fn(&str) -> (u16, Value)) -> Self {
+    async fn start(is_http2: bool, response: fn(&str) -> (u16, Value)) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let (sender, requests) = mpsc::channel(64);
@@ -44,11 +44,11 @@ impl Server {
             async move {
                 let (head, body) = request.into_parts();
                 let body = to_bytes(body, 1 << 16).await.unwrap();
-                let (status, json) = answer(head.uri.path());
+                let (status, json) = response(head.uri.path());
                 let body = String::from_utf8(body.to_vec()).unwrap();
                 sender.send((head, body)).await.unwrap();
-                let answer = Answer::builder().status(status);
-                answer.body(Body::from(json.to_string())).unwrap()
+                let response = Answer::builder().status(status);
+                response.body(Body::from(json.to_string())).unwrap()
             }
         });
         tokio::spawn(async move {
@@ -224,10 +224,10 @@ async fn apple_gets_a_signed_call_over_http2() {
     let (head, claims) = verified(token, &rings::ECDSA_P256_SHA256_FIXED, &public);
     assert_eq!(head["kid"], "KEY");
     assert_eq!(claims, json!({ "iss": "TEAM", "iat": NOON_MS / 1000 }));
-    let refused = async |token| call(&settings, &target(PushService::Apns, token), false).await;
-    assert!(matches!(refused("bad").await, Err(Error::InvalidToken)));
-    let error = refused("0ff").await.unwrap_err();
-    assert!(matches!(error, Error::Refused { .. }), "{error}");
+    let rejected = async |token| call(&settings, &target(PushService::Apns, token), false).await;
+    assert!(matches!(rejected("bad").await, Err(Error::InvalidToken)));
+    let error = rejected("0ff").await.unwrap_err();
+    assert!(matches!(error, Error::Rejected { .. }), "{error}");
 }
 
 #[tokio::test]
@@ -262,8 +262,8 @@ async fn google_gives_an_access_token_first() {
     let phone = target(PushService::Fcm, "phone");
     call(&settings, &phone, true).await.unwrap();
     account("other");
-    let refused = call(&settings, &phone, true).await;
-    assert!(matches!(refused, Err(Error::InvalidToken)));
+    let rejected = call(&settings, &phone, true).await;
+    assert!(matches!(rejected, Err(Error::InvalidToken)));
     let (path, _, body) = server.next().await;
     assert_eq!(path, "/token");
     let (_, assertion) = body.split_once("&assertion=").unwrap();

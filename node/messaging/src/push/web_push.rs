@@ -52,7 +52,7 @@ impl Web {
             // A newer wake-up replaces one that has not arrived.
             .header("Topic", "messages");
         match answer(request).await {
-            Err(Error::Refused { status }) if status == StatusCode::NOT_FOUND => {
+            Err(Error::Rejected { status }) if status == StatusCode::NOT_FOUND => {
                 Err(Error::InvalidToken)
             }
             answered => answered.map(drop),

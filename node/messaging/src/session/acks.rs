@@ -16,13 +16,13 @@ use roost_cluster::router;
 use roost_cluster::router::client_errors;
 use roost_proto::storage::{self, Outcome, command, outcome};
 use roost_proto::v1::server_frame::Frame;
-use roost_proto::v1::{AckAnswer, Code, Cursor, Error, ReadAnswer, ReadMark};
+use roost_proto::v1::{AckResponse, Code, Cursor, Error, ReadMark, ReadResponse};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::SessionContext;
 
-/// Maximum number of waiting read marks; more are refused. Acknowledgements merge into one.
+/// Maximum number of waiting read marks; more are rejected. Acknowledgements merge into one.
 const WAITING_MAX: usize = 256;
 
 /// What the client has acknowledged or marked as read, and is not yet committed.
@@ -83,20 +83,20 @@ impl Acks {
         }
     }
 
-    /// The client has read a conversation up to `mark`. Returns an answer only if the mark is refused.
-    pub(super) fn read(&mut self, mark: ReadMark) -> Option<ReadAnswer> {
-        let refuse = |mark: ReadMark, error: Error| {
-            Some(ReadAnswer {
+    /// The client has read a conversation up to `mark`. Returns an answer only if the mark is rejected.
+    pub(super) fn read(&mut self, mark: ReadMark) -> Option<ReadResponse> {
+        let reject = |mark: ReadMark, error: Error| {
+            Some(ReadResponse {
                 from: mark.from,
                 up_to: mark.up_to,
                 error: Some(error),
             })
         };
         if let Err(error) = UserId::parse(&mark.from) {
-            return refuse(mark, client_errors::last(Code::Invalid, &error.to_string()));
+            return reject(mark, client_errors::last(Code::Invalid, &error.to_string()));
         }
         if self.waiting.len() >= WAITING_MAX {
-            return refuse(
+            return reject(
                 mark,
                 client_errors::retryable(
                     Code::Overloaded,
@@ -124,9 +124,9 @@ impl Acks {
             self.in_flight = Some(self.propose(mark));
         }
         // The future is kept until it is done, because the caller may drop this call at any await.
-        let answer = self.in_flight.as_mut()?.await;
+        let response = self.in_flight.as_mut()?.await;
         self.in_flight = None;
-        answer
+        response
     }
 
     /// The next mark, when it is due. Waits for ever while there is none.
@@ -238,7 +238,7 @@ impl Drop for Acks {
     }
 }
 
-async fn ack(context: &SessionContext, cursor: Cursor, client_waits: bool) -> AckAnswer {
+async fn ack(context: &SessionContext, cursor: Cursor, client_waits: bool) -> AckResponse {
     loop {
         let ack = storage::Ack {
             user: context.identity.user.to_string(),
@@ -260,13 +260,13 @@ async fn ack(context: &SessionContext, cursor: Cursor, client_waits: bool) -> Ac
                 outcome: Some(outcome::Outcome::Ack(ack)),
                 ..
             }) => {
-                return AckAnswer {
+                return AckResponse {
                     cursor: ack.cursor,
                     error: None,
                 };
             }
             other => {
-                return AckAnswer {
+                return AckResponse {
                     cursor: Some(cursor),
                     error: Some(error_of(other)),
                 };
@@ -275,13 +275,13 @@ async fn ack(context: &SessionContext, cursor: Cursor, client_waits: bool) -> Ac
     }
 }
 
-async fn read(context: &SessionContext, mark: ReadMark) -> ReadAnswer {
+async fn read(context: &SessionContext, mark: ReadMark) -> ReadResponse {
     let command = command::Command::Read(storage::Read {
         user: context.identity.user.to_string(),
         device: context.identity.device,
         from: mark.from.clone(),
         up_to: mark.up_to,
-        place: mark.place,
+        message_ref: mark.message_ref,
         copies: context.has_other_devices.load(Ordering::Relaxed),
     });
     let error = match context.propose(encode_lingering(command)).await {
@@ -291,7 +291,7 @@ async fn read(context: &SessionContext, mark: ReadMark) -> ReadAnswer {
         }) => None,
         other => Some(error_of(other)),
     };
-    ReadAnswer {
+    ReadResponse {
         from: mark.from,
         up_to: mark.up_to,
         error,
@@ -300,7 +300,7 @@ async fn read(context: &SessionContext, mark: ReadMark) -> ReadAnswer {
 
 fn error_of(outcome: Result<Outcome, router::Error>) -> Error {
     match outcome.map(|outcome| outcome.outcome) {
-        Ok(Some(outcome::Outcome::Refused(error))) => error,
+        Ok(Some(outcome::Outcome::Rejected(error))) => error,
         Ok(_) => client_errors::retryable(Code::Internal, "unexpected answer from the leader", 0),
         Err(error) => client_errors::from_router(&error),
     }

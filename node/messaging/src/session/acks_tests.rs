@@ -43,7 +43,7 @@ fn mark(seq: u64) -> ReadMark {
     ReadMark {
         from: "alice".to_owned(),
         up_to: Some(cursor(seq)),
-        place: None,
+        message_ref: None,
     }
 }
 
@@ -64,7 +64,7 @@ fn said(script: &Script) -> Vec<String> {
 
 async fn acked(acks: &mut Acks) -> u64 {
     match acks.next().await {
-        Some(Frame::Ack(AckAnswer {
+        Some(Frame::Ack(AckResponse {
             cursor: Some(cursor),
             error: None,
         })) => cursor.seq,
@@ -98,7 +98,7 @@ async fn frames_that_arrive_during_a_proposal_are_merged_in_order() {
     acks.ack(cursor(4), false);
     assert_eq!(acked(&mut acks).await, 1, "a dropped call loses nothing");
     assert_eq!(acked(&mut acks).await, 4);
-    assert!(matches!(acks.next().await, Some(Frame::Read(answer)) if answer.error.is_none()));
+    assert!(matches!(acks.next().await, Some(Frame::Read(response)) if response.error.is_none()));
     assert!(acks.next().now_or_never().is_none());
     acks.ack(cursor(5), false);
     assert_eq!(said(&script), ["ack 1", "ack 4", "read 3"]);
@@ -231,21 +231,24 @@ async fn a_long_ack_goes_in_steps_and_is_answered_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn too_many_read_marks_are_refused_and_wrong_ones() {
+async fn too_many_read_marks_are_rejected_and_wrong_ones() {
     let script = committing(10);
     let mut acks = acks(&script);
     for seq in 1..=WAITING_MAX as u64 {
         assert_eq!(acks.read(mark(seq)), None);
     }
-    let refused = acks.read(mark(999)).unwrap().error.unwrap();
+    let rejected = acks.read(mark(999)).unwrap().error.unwrap();
     assert_eq!(
-        (refused.code(), refused.retryable),
+        (rejected.code(), rejected.retryable),
         (Code::Overloaded, true)
     );
     let wrong = ReadMark {
         from: "Alice".to_owned(),
         ..mark(1)
     };
-    let refused = acks.read(wrong).unwrap().error.unwrap();
-    assert_eq!((refused.code(), refused.retryable), (Code::Invalid, false));
+    let rejected = acks.read(wrong).unwrap().error.unwrap();
+    assert_eq!(
+        (rejected.code(), rejected.retryable),
+        (Code::Invalid, false)
+    );
 }

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use roost_cluster::replica::proposal::encode_lingering;
-use roost_proto::peer::SignalRequest;
-use roost_proto::storage::{FanOut, SeeDevice, command};
-use roost_proto::v1::{Error, Presence, Signal, signal};
+use roost_proto::peer::EphemeralRequest;
+use roost_proto::storage::{FanOut, TouchDevice, command};
+use roost_proto::v1::{EphemeralEvent, Error, Presence, ephemeral_event};
 use tokio::sync::watch::error::RecvError;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -38,7 +38,7 @@ pub(super) struct Signals {
 /// The way to the task that sends.
 struct Voice {
     presence: watch::Sender<Presence>,
-    others: mpsc::Sender<Box<SignalRequest>>,
+    others: mpsc::Sender<Box<EphemeralRequest>>,
 }
 
 impl Signals {
@@ -50,39 +50,39 @@ impl Signals {
     }
 
     /// Sends a signal of the client. A presence without a recipient is for every contact that may see it.
-    pub(super) fn send(&mut self, signal: Signal) {
-        let is_presence = matches!(signal.signal, Some(signal::Signal::Presence(_)));
-        match signal.signal {
-            Some(signal::Signal::Presence(presence)) if is_too_long(&presence) => {}
-            Some(signal::Signal::Presence(presence)) if signal.to.is_empty() => {
+    pub(super) fn send(&mut self, signal: EphemeralEvent) {
+        let is_presence = matches!(signal.event, Some(ephemeral_event::Event::Presence(_)));
+        match signal.event {
+            Some(ephemeral_event::Event::Presence(presence)) if is_too_long(&presence) => {}
+            Some(ephemeral_event::Event::Presence(presence)) if signal.to.is_empty() => {
                 self.voice().presence.send_replace(presence);
             }
             // Only the server itself sends these.
-            Some(signal::Signal::News(_) | signal::Signal::Query(_)) => {}
+            Some(ephemeral_event::Event::Pubsub(_) | ephemeral_event::Event::Iq(_)) => {}
             said => self.say(signal.to, said, is_presence),
         }
     }
 
     /// Takes a signal for the client. Returns what the client gets.
-    pub(super) fn take(&mut self, request: SignalRequest) -> Option<Signal> {
-        let signal = request.signal?;
+    pub(super) fn take(&mut self, request: EphemeralRequest) -> Option<EphemeralEvent> {
+        let signal = request.event?;
         let by = &self.context.identity;
         let is_own = signal.device == by.device && signal.from == by.user.as_str();
-        if is_own && matches!(signal.signal, Some(signal::Signal::Presence(_))) {
+        if is_own && matches!(signal.event, Some(ephemeral_event::Event::Presence(_))) {
             return None;
         }
         let presence = self
             .voice
             .as_ref()
             .map(|voice| voice.presence.borrow().clone());
-        if let Some(presence) = presence.filter(|now| request.asks && now.online) {
-            let answer = signal::Signal::Presence(presence);
-            self.say(signal.from.clone(), Some(answer), false);
+        if let Some(presence) = presence.filter(|now| request.wants_presence && now.online) {
+            let response = ephemeral_event::Event::Presence(presence);
+            self.say(signal.from.clone(), Some(response), false);
         }
-        signal.signal.is_some().then_some(signal)
+        signal.event.is_some().then_some(signal)
     }
 
-    fn say(&mut self, to: String, signal: Option<signal::Signal>, asks: bool) {
+    fn say(&mut self, to: String, signal: Option<ephemeral_event::Event>, asks: bool) {
         let said = request(&self.context.identity, to, signal, asks);
         // A full queue drops the signal.
         let _ = self.voice().others.try_send(Box::new(said));
@@ -105,7 +105,7 @@ fn is_too_long(presence: &Presence) -> bool {
     let texts = [
         &presence.show,
         &presence.text,
-        &presence.picture,
+        &presence.avatar,
         &presence.payload,
     ];
     texts.iter().map(|text| text.len()).sum::<usize>() > PRESENCE_BYTES_MAX
@@ -115,7 +115,7 @@ fn is_too_long(presence: &Presence) -> bool {
 async fn speak(
     context: Arc<SessionContext>,
     mut presence: watch::Receiver<Presence>,
-    mut others: mpsc::Receiver<Box<SignalRequest>>,
+    mut others: mpsc::Receiver<Box<EphemeralRequest>>,
 ) {
     let (mut told, mut next_at) = (Presence::default(), Instant::now());
     loop {
@@ -149,7 +149,7 @@ async fn announce(context: &SessionContext, told: &Presence, now: &Presence) -> 
             return FanOut::default();
         };
         let is_new = now.online && !told.online;
-        let now = signal::Signal::Presence(now.clone());
+        let now = ephemeral_event::Event::Presence(now.clone());
         audience.tell(router, by, &now, is_new).await
     };
     context.limiter.broadcast(&by.user, signals).await?;
@@ -164,7 +164,7 @@ async fn leave(context: &SessionContext) {
     let (router, by) = (&*context.router, &context.identity);
     let audience = Audience::of(router, by).await;
     if let Some(audience) = audience.filter(|audience| !audience.is_attached) {
-        let gone = signal::Signal::Presence(Presence::default());
+        let gone = ephemeral_event::Event::Presence(Presence::default());
         // This follows an announcement, so it is charged but never rejected.
         let fan_out = Some(audience.tell(router, by, &gone, false).await);
         context.limiter.rates.charge_fan_out(&by.user, fan_out);
@@ -174,7 +174,7 @@ async fn leave(context: &SessionContext) {
 
 /// Notes when the user was last seen.
 async fn note_absence(context: &SessionContext) {
-    let left = command::Command::SeeDevice(SeeDevice {
+    let left = command::Command::TouchDevice(TouchDevice {
         user: context.identity.user.to_string(),
         device: context.identity.device,
         has_left: true,

@@ -10,7 +10,7 @@ use roost_base::admission::MessageCost;
 use roost_cluster::router::client_errors;
 use roost_proto::v1::client_frame::Frame as In;
 use roost_proto::v1::server_frame::Frame as Out;
-use roost_proto::v1::{ClientFrame, Code, Goodbye, Pong, ReadAnswer};
+use roost_proto::v1::{ClientFrame, Code, Goodbye, Pong, ReadResponse};
 use tokio::time::Instant;
 
 use super::acks::Acks;
@@ -68,10 +68,10 @@ impl<'a> Session<'a> {
         S: Stream<Item = Result<ClientFrame, Broken>> + Unpin,
     {
         loop {
-            let answer = tokio::select! {
+            let response = tokio::select! {
                 frame = incoming.next() => match frame {
                     Some(Ok(frame)) => match self.on_frame(frame) {
-                        Ok(answer) => answer,
+                        Ok(response) => response,
                         Err(goodbye) => return self.end(goodbye),
                     },
                     Some(Err(Broken::Connection)) => return "broken",
@@ -79,21 +79,21 @@ impl<'a> Session<'a> {
                     // `finish` is called behind the loop. Awaiting it here would make the future of every session larger.
                     None => break,
                 },
-                answers = self.sends.next() => {
-                    for answer in answers {
-                        self.outgoing.send(Out::Answer(answer));
+                responses = self.sends.next() => {
+                    for response in responses {
+                        self.outgoing.send(Out::Send(response));
                     }
                     None
                 }
-                answer = self.acks.next() => answer,
+                response = self.acks.next() => response,
                 received = pushed(&mut self.receive, self.outgoing) => match received {
                     Event::Frame(frame) => Some(frame),
-                    Event::Signal(signal) => self.signals.take(signal).map(Out::Signal),
+                    Event::Signal(signal) => self.signals.take(signal).map(Out::Ephemeral),
                     Event::Over(error) => return self.end(error),
                 },
             };
-            if let Some(answer) = answer {
-                self.outgoing.send(answer);
+            if let Some(response) = response {
+                self.outgoing.send(response);
             }
             if self.outgoing.is_over() || self.is_unread_for_long() {
                 return self.end(client_errors::retryable(
@@ -120,12 +120,12 @@ impl<'a> Session<'a> {
     /// The client has closed its sending side. What it has sent is still answered, as long as it reads.
     async fn finish(&mut self) -> Reason {
         while !(self.outgoing.is_over() || self.is_idle()) {
-            let answers: Vec<Out> = tokio::select! {
-                answers = self.sends.next() => answers.into_iter().map(Out::Answer).collect(),
-                answer = self.acks.next() => answer.into_iter().collect(),
+            let responses: Vec<Out> = tokio::select! {
+                responses = self.sends.next() => responses.into_iter().map(Out::Send).collect(),
+                response = self.acks.next() => response.into_iter().collect(),
             };
-            for answer in answers {
-                self.outgoing.send(answer);
+            for response in responses {
+                self.outgoing.send(response);
             }
         }
         "closed"
@@ -146,9 +146,9 @@ impl<'a> Session<'a> {
             return Ok(frame.frame.and_then(|frame| rejection(frame, error)));
         }
         Ok(match frame.frame {
-            Some(In::Send(send)) => self.sends.push(send).map(Out::Answer),
+            Some(In::Send(send)) => self.sends.push(send).map(Out::Send),
             Some(In::Ack(ack)) => self.receive.on_ack(ack.cursor).map_or_else(
-                |refused| Some(Out::Ack(refused)),
+                |rejected| Some(Out::Ack(rejected)),
                 |(cursor, is_amid_much)| {
                     self.acks.ack(cursor, is_amid_much);
                     None
@@ -161,7 +161,7 @@ impl<'a> Session<'a> {
                 }
                 None
             }
-            Some(In::Signal(signal)) => {
+            Some(In::Ephemeral(signal)) => {
                 if self.receive.is_attached() {
                     self.signals.send(signal);
                 }
@@ -174,7 +174,7 @@ impl<'a> Session<'a> {
                     "Hello may be sent only once",
                 ));
             }
-            // A frame of a later version. It is refused, because ignoring it could lose a message.
+            // A frame of a later version. It is rejected, because ignoring it could lose a message.
             None => {
                 return Err(client_errors::last(
                     Code::Invalid,
@@ -208,13 +208,13 @@ impl<'a> Session<'a> {
 /// Returns the response to a frame that exceeds the rate, if the frame has one.
 fn rejection(frame: In, error: roost_proto::v1::Error) -> Option<Out> {
     match frame {
-        In::Send(send) => Some(Out::Answer(sends::refuse(send.id, send.to, error))),
-        In::Read(mark) => Some(Out::Read(ReadAnswer {
+        In::Send(send) => Some(Out::Send(sends::reject(send.id, send.to, error))),
+        In::Read(mark) => Some(Out::Read(ReadResponse {
             from: mark.from,
             up_to: mark.up_to,
             error: Some(error),
         })),
-        In::Signal(_) | In::Hello(_) | In::Ack(_) | In::ReceiptAck(_) | In::Ping(_) => None,
+        In::Ephemeral(_) | In::Hello(_) | In::Ack(_) | In::ReceiptAck(_) | In::Ping(_) => None,
     }
 }
 
@@ -244,6 +244,6 @@ pub(super) fn reason_of(code: Code) -> Reason {
         Code::SlowConsumer => "slow_consumer",
         Code::Unavailable => "unavailable",
         Code::BadCursor => "bad_cursor",
-        _ => "refused",
+        _ => "rejected",
     }
 }

@@ -104,7 +104,7 @@ async fn welcome(
         ttl_max_ms: settings.queue.ttl_max_ms,
         epoch: Some(epoch),
         conversation_in_flight_max: settings.conversation_in_flight_max,
-        restorations: accounts.router.placement().restorations.clone(),
+        restores: accounts.router.placement().restorations.clone(),
         rewind_to: shared.map(|shared| {
             if shared.seq > cursor.seq {
                 shared
@@ -172,7 +172,7 @@ async fn claim(
             Some(outcome::Outcome::Ack(ack)) if ack.more => {}
             // Do not use the cursor of the answer: it may have moved past expired messages, and the client must be told of them.
             Some(outcome::Outcome::Ack(_)) => return Ok(claimed),
-            Some(outcome::Outcome::Refused(error)) => return Err(error),
+            Some(outcome::Outcome::Rejected(error)) => return Err(error),
             _ => {
                 return Err(client_errors::last(
                     Code::Internal,

@@ -374,7 +374,7 @@ impl Sessions {
         }
         let servers = others.into_iter().map(|(_, address)| address);
         outgoing.send(Out::Goodbye(Goodbye {
-            error: Some(client_errors::retryable(Code::GoElsewhere, why.text(), 0)),
+            error: Some(client_errors::retryable(Code::Redirect, why.text(), 0)),
             servers: servers.filter(|address| !address.is_empty()).collect(),
             after_ms: rand::random_range(0..JITTER_MS),
         }));

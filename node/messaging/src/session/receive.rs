@@ -14,9 +14,9 @@ use roost_base::{failpoints, metrics};
 use roost_cluster::replica::body_bytes;
 use roost_cluster::router;
 use roost_cluster::router::{Allowance, PushStream, client_errors};
-use roost_proto::peer::{AttachRequest, AttachResponse, Push, SignalRequest, push};
+use roost_proto::peer::{AttachRequest, AttachResponse, EphemeralRequest, Push, push};
 use roost_proto::v1::server_frame::Frame;
-use roost_proto::v1::{AckAnswer, Code, Cursor, Entries, Epoch, Error, Watching};
+use roost_proto::v1::{AckResponse, Code, Cursor, Entries, Epoch, Error, Watching};
 use tokio::time::{Instant, timeout_at};
 
 use super::{HELLO_TIMEOUT, SessionContext};
@@ -57,7 +57,7 @@ pub(super) struct Start {
 /// What the session does next with its client.
 pub(super) enum Event {
     Frame(Frame),
-    Signal(SignalRequest),
+    Signal(EphemeralRequest),
     Over(Error),
 }
 
@@ -126,23 +126,23 @@ impl Receive {
     }
 
     /// Checks a client's acknowledgement and frees the room of the entries that it covers. A cursor beyond the last entry handed
-    /// out is refused. The returned flag says that the client receives a backlog: the room just freed, or the entries still
+    /// out is rejected. The returned flag says that the client receives a backlog: the room just freed, or the entries still
     /// unacknowledged, are at least a quarter of its window. Such a client may wait for the answer before it acknowledges more,
     /// so the answer must not be delayed.
-    pub(super) fn on_ack(&mut self, cursor: Option<Cursor>) -> Result<(Cursor, bool), AckAnswer> {
-        let refuse = |message: &str| AckAnswer {
+    pub(super) fn on_ack(&mut self, cursor: Option<Cursor>) -> Result<(Cursor, bool), AckResponse> {
+        let reject = |message: &str| AckResponse {
             cursor,
             error: Some(client_errors::last(Code::BadCursor, message)),
         };
         let Some(acked) = cursor else {
-            return Err(refuse("an Ack needs a cursor"));
+            return Err(reject("an Ack needs a cursor"));
         };
         let Some(window) = &mut self.window else {
-            return Err(refuse("this session does not receive a queue"));
+            return Err(reject("this session does not receive a queue"));
         };
         let beyond = acked.seq > window.handed_seq && !failpoints::on(Break::CursorUnchecked);
         if acked.incarnation != window.start.cursor.incarnation || beyond {
-            return Err(refuse(
+            return Err(reject(
                 "the cursor is of another incarnation, or beyond the last entry sent in this session",
             ));
         }
@@ -177,8 +177,8 @@ impl Receive {
                     return Event::Over(client_errors::retryable(Code::Unavailable, why, 0));
                 }
                 Source::Attaching(attaching) => {
-                    let answer = attaching.await;
-                    if let Some(received) = self.on_attached(answer) {
+                    let response = attaching.await;
+                    if let Some(received) = self.on_attached(response) {
                         return received;
                     }
                 }
@@ -201,14 +201,14 @@ impl Receive {
 
     fn on_attached(
         &mut self,
-        answer: Result<(PushStream, AttachResponse), router::Error>,
+        reply: Result<(PushStream, AttachResponse), router::Error>,
     ) -> Option<Event> {
-        let (attached, response) = match answer {
-            Ok(answer) => answer,
+        let (attached, response) = match reply {
+            Ok(reply) => reply,
             Err(router::Error::Unavailable { .. }) => {
                 let why = "this node finds no leader of the account's shard";
                 return Some(Event::Over(client_errors::retryable(
-                    Code::GoElsewhere,
+                    Code::Redirect,
                     why,
                     0,
                 )));
@@ -259,7 +259,7 @@ impl Receive {
                 self.free_notices(receipts.receipts.len().max(1));
                 Some(Event::Frame(Frame::Receipts(receipts)))
             }
-            Some(push::Push::Signal(signal)) => {
+            Some(push::Push::Ephemeral(signal)) => {
                 self.free_notices(1);
                 Some(Event::Signal(*signal))
             }

@@ -128,9 +128,9 @@ async fn an_ack_makes_room_and_only_for_what_was_handed_over() {
             seq: 1,
         }),
     ] {
-        let refused = receive.on_ack(wrong).unwrap_err().error.unwrap();
+        let rejected = receive.on_ack(wrong).unwrap_err().error.unwrap();
         assert_eq!(
-            (refused.code(), refused.retryable),
+            (rejected.code(), rejected.retryable),
             (Code::BadCursor, false)
         );
     }
@@ -221,7 +221,7 @@ async fn where_no_leader_is_found_the_client_is_sent_elsewhere() {
     let mut receive = receive(&script);
     match receive.next().await {
         Event::Over(error) => {
-            assert_eq!((error.code(), error.retryable), (Code::GoElsewhere, true));
+            assert_eq!((error.code(), error.retryable), (Code::Redirect, true));
         }
         Event::Frame(frame) => panic!("unexpected {frame:?}"),
         Event::Signal(signal) => panic!("unexpected {signal:?}"),

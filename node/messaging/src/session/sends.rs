@@ -3,7 +3,7 @@
 //! Messages that arrive for a recipient while a batch is on its way go with the next batch. Conversations do not wait for each
 //! other. Three bounds keep room for other recipients: one conversation may use a share of what the session may have in flight,
 //! one shard may use half of it, and all shards that do not answer may together use half of it. A message that exceeds a bound is
-//! refused at once and takes no position.
+//! rejected at once and takes no position.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use roost_base::metrics;
 use roost_base::types::{ShardId, UserId, check_message_id};
 use roost_cluster::router::client_errors;
 use roost_proto::storage::{self, SendItem, outcome};
-use roost_proto::v1::{Code, Error, Kind, Reference, Send, SendAnswer, Status};
+use roost_proto::v1::{Code, Error, Kind, Reference, Send, SendResponse, Status};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
@@ -69,7 +69,7 @@ struct OpenSend {
 struct BatchAnswer {
     to: UserId,
     sent: Vec<OpenSend>,
-    answers: Result<Vec<SendAnswer>, Error>,
+    answers: Result<Vec<SendResponse>, Error>,
 }
 
 impl Conversation {
@@ -95,11 +95,11 @@ impl Sends {
         }
     }
 
-    /// Queues a message. Returns an answer only if it is refused.
-    pub(super) fn push(&mut self, send: Send) -> Option<SendAnswer> {
+    /// Queues a message. Returns an answer only if it is rejected.
+    pub(super) fn push(&mut self, send: Send) -> Option<SendResponse> {
         let (to, shard) = match self.room().and_then(|()| self.address(&send)) {
             Ok(address) => address,
-            Err(error) => return Some(refuse(send.id, send.to, error)),
+            Err(error) => return Some(reject(send.id, send.to, error)),
         };
         let waiting = QueuedSend {
             item: self.item(send),
@@ -120,7 +120,7 @@ impl Sends {
     }
 
     /// The next answers. Waits for ever while nothing is on its way.
-    pub(super) async fn next(&mut self) -> Vec<SendAnswer> {
+    pub(super) async fn next(&mut self) -> Vec<SendResponse> {
         loop {
             let may_crowd = self.in_flight > self.half();
             if may_crowd && self.looks.is_none() {
@@ -138,24 +138,24 @@ impl Sends {
     }
 
     /// Removes a finished batch and returns its answers.
-    fn finish(&mut self, done: BatchAnswer) -> Vec<SendAnswer> {
+    fn finish(&mut self, done: BatchAnswer) -> Vec<SendResponse> {
         let BatchAnswer {
             to,
             mut sent,
-            answers,
+            answers: responses,
         } = done;
         let conversation = self.conversations.get_mut(&to);
         let conversation = conversation.expect("it is in the map until its batch ends");
-        let answers = answers.unwrap_or_else(|error| {
+        let responses = responses.unwrap_or_else(|error| {
             if error.retryable {
-                // The messages behind a failed batch are refused with it: proposed alone, they would only get `POSITION_GAP`.
+                // The messages behind a failed batch are rejected with it: proposed alone, they would only get `POSITION_GAP`.
                 sent.extend(conversation.behind.drain(..).map(|waiting| OpenSend {
                     id: waiting.item.id,
                     since: waiting.since,
                 }));
             }
-            let refuse = |sent: &OpenSend| refuse(sent.id.clone(), to.to_string(), error.clone());
-            sent.iter().map(refuse).collect()
+            let reject = |sent: &OpenSend| reject(sent.id.clone(), to.to_string(), error.clone());
+            sent.iter().map(reject).collect()
         });
         conversation.in_flight -= sent.len();
         self.in_flight -= sent.len();
@@ -169,10 +169,10 @@ impl Sends {
             .handle()
             .decrement(sent.len() as f64);
         self.start(&to);
-        for (answer, sent) in answers.iter().zip(&sent) {
-            measure(answer, sent.since);
+        for (response, sent) in responses.iter().zip(&sent) {
+            measure(response, sent.since);
         }
-        answers
+        responses
     }
 
     /// Gives up messages to shards that do not answer, as far as they exceed the common share of these shards. Whole
@@ -251,12 +251,16 @@ impl Sends {
         }
         let given_up = conversation.given_up.clone();
         self.on_their_way.push(Box::pin(async move {
-            let answers = tokio::select! {
+            let responses = tokio::select! {
                 biased;
-                answers = propose(&context, (&to, shard), batch) => answers,
+                responses = propose(&context, (&to, shard), batch) => responses,
                 () = given_up.cancelled() => Err(no_answer(Code::Unavailable)),
             };
-            BatchAnswer { to, sent, answers }
+            BatchAnswer {
+                to,
+                sent,
+                answers: responses,
+            }
         }));
     }
 
@@ -301,14 +305,14 @@ impl Sends {
             && self.silent().map(|of| of.in_flight).sum::<usize>() >= max
     }
 
-    /// The message as it is proposed. A body or setting out of bounds is refused by apply, not here: a final refusal takes its
+    /// The message as it is proposed. A body or setting out of bounds is rejected by apply, not here: a final rejection takes its
     /// position and is remembered, so the messages behind it can be accepted.
     fn item(&self, send: Send) -> SendItem {
         let queue = &self.context.settings.queue;
         // In a group, the place says whose message it is.
         let names = |about: &Reference| about.author.is_empty() || UserId::is_valid(&about.author);
-        let is_valid = send.about.as_deref().is_none_or(names);
-        let refuse = if send.body.len() as u64 > queue.body_bytes_max {
+        let is_valid = send.relates_to.as_deref().is_none_or(names);
+        let reject = if send.body.len() as u64 > queue.body_bytes_max {
             Code::TooLarge
         } else if matches!(send.kind(), Kind::Unspecified | Kind::Notice)
             || send.ttl_ms > queue.ttl_max_ms
@@ -319,10 +323,10 @@ impl Sends {
             Code::Unspecified
         };
         SendItem {
-            chain: send.chain,
+            producer_id: send.producer_id,
             position: send.position,
             kind: send.kind,
-            body: if refuse == Code::Unspecified {
+            body: if reject == Code::Unspecified {
                 send.body
             } else {
                 bytes::Bytes::new()
@@ -334,9 +338,9 @@ impl Sends {
                 send.ttl_ms
             },
             id: send.id,
-            refuse: refuse.into(),
+            rejection: reject.into(),
             urgent: send.urgent,
-            about: send.about.filter(|_| is_valid),
+            relates_to: send.relates_to.filter(|_| is_valid),
             status_of: send.status_of,
             last_removal: send.last_removal,
         }
@@ -385,7 +389,7 @@ fn no_answer(code: Code) -> Error {
 fn address(send: &Send) -> Result<UserId, Error> {
     let invalid = |message: &str| client_errors::last(Code::Invalid, message);
     check_message_id(&send.id).map_err(|error| invalid(&error.to_string()))?;
-    if send.status_of.is_none() && (send.chain == 0 || send.position == 0) {
+    if send.status_of.is_none() && (send.producer_id == 0 || send.position == 0) {
         return Err(invalid("chain and position must be at least 1"));
     }
     UserId::parse(&send.to).map_err(|error| invalid(&error.to_string()))
@@ -395,13 +399,13 @@ async fn propose(
     context: &SessionContext,
     (to, shard): (&UserId, ShardId),
     batch: storage::Send,
-) -> Result<Vec<SendAnswer>, Error> {
+) -> Result<Vec<SendResponse>, Error> {
     let asked = batch.items.len();
     let from = (&context.identity.user, &context.is_restricted);
     let limiter = &context.limiter;
     let outcome = limiter.send(from, (to, shard), batch, context.timeout());
     match outcome.await?.outcome {
-        Some(outcome::Outcome::Send(send)) if send.answers.len() == asked => Ok(send.answers),
+        Some(outcome::Outcome::Send(send)) if send.responses.len() == asked => Ok(send.responses),
         _ => Err(client_errors::retryable(
             Code::Internal,
             "unexpected answer from the leader",
@@ -410,20 +414,20 @@ async fn propose(
     }
 }
 
-pub(super) fn refuse(id: String, to: String, error: Error) -> SendAnswer {
-    SendAnswer {
+pub(super) fn reject(id: String, to: String, error: Error) -> SendResponse {
+    SendResponse {
         id,
         to,
-        status: Status::Refused.into(),
+        status: Status::Rejected.into(),
         error: Some(error),
-        ..SendAnswer::default()
+        ..SendResponse::default()
     }
 }
 
-fn measure(answer: &SendAnswer, since: Instant) {
-    match &answer.error {
+fn measure(response: &SendResponse, since: Instant) {
+    match &response.error {
         None => metrics::ACCEPT_LATENCY.handle().record(since.elapsed()),
-        Some(error) => metrics::REFUSED_SENDS
+        Some(error) => metrics::REJECTED_SENDS
             .of(error.code().as_str_name())
             .increment(1),
     }

@@ -33,16 +33,16 @@ fn accepting_unless(
         if silent(&send.to) {
             return None;
         }
-        let answers = send.items.iter().map(|item| SendAnswer {
+        let responses = send.items.iter().map(|item| SendResponse {
             id: item.id.clone(),
             to: send.to.clone(),
             status: Status::Accepted.into(),
-            place: Some(Cursor::default()),
+            message_ref: Some(Cursor::default()),
             error: None,
             last_removal_seq: 0,
         });
         answered(outcome::Outcome::Send(SendOutcome {
-            answers: answers.collect(),
+            responses: responses.collect(),
             ..SendOutcome::default()
         }))
     }))
@@ -76,7 +76,7 @@ fn send(to: &str, position: u64) -> Send {
     Send {
         id: format!("{to}{position}"),
         to: to.to_owned(),
-        chain: 1,
+        producer_id: 1,
         position,
         kind: Kind::Text.into(),
         body: bytes::Bytes::from_static(b"hello"),
@@ -97,16 +97,16 @@ fn batches(script: &Script) -> Vec<(String, Vec<String>)> {
     batches.collect()
 }
 
-fn code(answer: Option<SendAnswer>) -> Code {
-    let answer = answer.expect("answered at once");
-    assert_eq!(answer.status(), Status::Refused);
-    answer.error.unwrap().code()
+fn code(response: Option<SendResponse>) -> Code {
+    let response = response.expect("answered at once");
+    assert_eq!(response.status(), Status::Rejected);
+    response.error.unwrap().code()
 }
 
 async fn all(sends: &mut Sends) -> Vec<String> {
     let mut ids = Vec::new();
     while !sends.is_idle() {
-        ids.extend(sends.next().await.into_iter().map(|answer| answer.id));
+        ids.extend(sends.next().await.into_iter().map(|response| response.id));
     }
     ids
 }
@@ -156,7 +156,7 @@ async fn copies_are_asked_for_while_the_user_has_other_devices() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn more_than_the_bound_is_refused_until_something_is_answered() {
+async fn more_than_the_bound_is_rejected_until_something_is_answered() {
     let script = accepting();
     let mut sends = sends(&script);
     for position in 1..=5 {
@@ -184,7 +184,7 @@ async fn one_recipient_leaves_room_for_others() {
     assert_eq!(sends.push(send("carol", 1)), None);
     assert_eq!(sends.push(send("dave", 1)), None);
     assert_eq!(code(sends.push(send("erin", 1))), Code::Overloaded);
-    // Answers make room, also within the conversation. A refused message took no position, so it is sent again.
+    // Answers make room, also within the conversation. A rejected message took no position, so it is sent again.
     while sends
         .conversations
         .contains_key(&UserId::parse("bob").unwrap())
@@ -228,11 +228,11 @@ fn flood(sends: &mut Sends, recipients: &[String]) {
     }
 }
 
-/// How long one message waits for its answer, while messages to other recipients may be refused.
+/// How long one message waits for its answer, while messages to other recipients may be rejected.
 async fn answered_after(sends: &mut Sends, to: &str, position: u64) -> Duration {
     let sent = Instant::now();
     assert_eq!(sends.push(send(to, position)), None, "at {position}");
-    while !sends.next().await.iter().any(|answer| answer.to == to) {}
+    while !sends.next().await.iter().any(|response| response.to == to) {}
     sent.elapsed()
 }
 
@@ -266,7 +266,7 @@ async fn two_silent_shards_leave_room_for_others_after_a_second() {
     flood(&mut sends, &silent);
     assert_eq!(code(sends.push(send(&bob, 1))), Code::Overloaded);
     let given_up = sends.next().await.into_iter();
-    let codes: Vec<Code> = given_up.map(|answer| code(Some(answer))).collect();
+    let codes: Vec<Code> = given_up.map(|response| code(Some(response))).collect();
     let took = started.elapsed();
     assert!(took < Duration::from_millis(1_200), "{took:?}");
     assert_eq!(codes, [Code::Unavailable; PIPELINE as usize]);
@@ -294,12 +294,12 @@ async fn a_batch_holds_so_many_messages() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn messages_without_id_chain_position_or_recipient_are_refused_at_once() {
+async fn messages_without_id_chain_position_or_recipient_are_rejected_at_once() {
     let script = accepting();
     let mut sends = sends(&script);
     let wrong: [fn(&mut Send); 4] = [
         |send| send.id.clear(),
-        |send| send.chain = 0,
+        |send| send.producer_id = 0,
         |send| send.position = 0,
         |send| send.to = "Bob".to_owned(),
     ];
@@ -312,9 +312,9 @@ async fn messages_without_id_chain_position_or_recipient_are_refused_at_once() {
     assert_eq!(sends.in_flight, 0);
 }
 
-/// A refusal that takes a position goes through apply, without the body.
+/// A rejection that takes a position goes through apply, without the body.
 #[tokio::test(start_paused = true)]
-async fn messages_out_of_bounds_are_refused_at_their_position() {
+async fn messages_out_of_bounds_are_rejected_at_their_position() {
     let script = accepting();
     let mut sends = sends(&script);
     let mut long = send("bob", 1);
@@ -333,9 +333,9 @@ async fn messages_out_of_bounds_are_refused_at_their_position() {
             items.extend(send.items);
         }
     }
-    let refused: Vec<Code> = items.iter().map(SendItem::refuse).collect();
+    let rejected: Vec<Code> = items.iter().map(SendItem::rejection).collect();
     assert_eq!(
-        refused,
+        rejected,
         [
             Code::TooLarge,
             Code::Invalid,
@@ -348,7 +348,7 @@ async fn messages_out_of_bounds_are_refused_at_their_position() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_leader_everything_is_refused_and_may_come_again() {
+async fn without_a_leader_everything_is_rejected_and_may_come_again() {
     let script = Arc::new(Script::new(|_, _| {
         failed(roost_cluster::replica::Error::NotLeader { leader: None })
     }));
@@ -356,17 +356,20 @@ async fn without_a_leader_everything_is_refused_and_may_come_again() {
     for position in 1..=3 {
         assert_eq!(sends.push(send("bob", position)), None);
     }
-    let answers = sends.next().await;
-    let ids: Vec<&str> = answers.iter().map(|answer| answer.id.as_str()).collect();
+    let responses = sends.next().await;
+    let ids: Vec<&str> = responses
+        .iter()
+        .map(|response| response.id.as_str())
+        .collect();
     assert_eq!(
         ids,
         ["bob1", "bob2", "bob3"],
-        "messages behind the first batch are refused, too"
+        "messages behind the first batch are rejected, too"
     );
-    for answer in &answers {
-        let error = answer.error.as_ref().unwrap();
+    for response in &responses {
+        let error = response.error.as_ref().unwrap();
         assert_eq!((error.code(), error.retryable), (Code::Unavailable, true));
-        assert_eq!(answer.to, "bob");
+        assert_eq!(response.to, "bob");
     }
     assert!(sends.is_idle() && sends.conversations.is_empty());
     assert_eq!(sends.in_flight, 0);
@@ -393,16 +396,16 @@ fn without_accounts() -> Arc<Script> {
         }
         answered(match command_of(request)? {
             command::Command::Send(send) if send.is_restricted => {
-                outcome::Outcome::Refused(too_many_lookups(0))
+                outcome::Outcome::Rejected(too_many_lookups(0))
             }
             command::Command::Send(send) => outcome::Outcome::Send(SendOutcome {
-                answers: vec![SendAnswer::default(); send.items.len()],
+                responses: vec![SendResponse::default(); send.items.len()],
                 has_no_account: true,
             }),
             _ if lookups.fetch_add(1, Ordering::Relaxed) == 0 => {
                 outcome::Outcome::Done(Done { more: false })
             }
-            _ => outcome::Outcome::Refused(too_many_lookups(60_000)),
+            _ => outcome::Outcome::Rejected(too_many_lookups(60_000)),
         })
     }))
 }

@@ -23,7 +23,7 @@ pub(super) enum Error {
     #[error("the provider does not answer")]
     NoAnswer(#[source] reqwest::Error),
     #[error("the provider answers {status}{}", code.map_or_else(String::new, |code| format!(", error code {code}")))]
-    Refused {
+    Rejected {
         status: StatusCode,
         /// The provider's own code.
         code: Option<u64>,
@@ -36,7 +36,7 @@ impl Error {
         match self {
             Self::NoProvider | Self::NoAnswer(_) => true,
             Self::Expired => false,
-            Self::Refused { status, .. } => {
+            Self::Rejected { status, .. } => {
                 status.is_server_error() || *status == StatusCode::TOO_MANY_REQUESTS
             }
         }
@@ -107,13 +107,13 @@ impl Provider {
                 signed(call, &self.secret, now_ms / 1000, &body)
             }
         };
-        let answer = call.send().await;
-        let answer = answer.map_err(|error| Error::NoAnswer(error.without_url()))?;
-        match answer.status() {
+        let response = call.send().await;
+        let response = response.map_err(|error| Error::NoAnswer(error.without_url()))?;
+        match response.status() {
             status if status.is_success() => Ok(()),
-            status => Err(Error::Refused {
+            status => Err(Error::Rejected {
                 status,
-                code: error_code(answer).await,
+                code: error_code(response).await,
             }),
         }
     }
@@ -139,8 +139,8 @@ fn sender_field(sender: &str) -> &'static str {
 }
 
 /// The provider's own error code, for the log. Only the code is taken, because the rest may contain the phone number.
-async fn error_code(mut answer: Response) -> Option<u64> {
-    let start = answer.chunk().await.ok()??;
-    let answer: Value = serde_json::from_slice(&start).ok()?;
-    answer["code"].as_u64().filter(|code| *code < 100_000)
+async fn error_code(mut response: Response) -> Option<u64> {
+    let start = response.chunk().await.ok()??;
+    let response: Value = serde_json::from_slice(&start).ok()?;
+    response["code"].as_u64().filter(|code| *code < 100_000)
 }

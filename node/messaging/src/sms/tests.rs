@@ -103,7 +103,7 @@ async fn only_passing_troubles_are_tried_again() {
         let (url, mut requests) = server(status).await;
         let (_directory, settings) = settings(SmsProvider::Webhook, &url);
         let error = provider(&settings).send(&text(), NOON_MS).await;
-        let error = error.expect_err("refused");
+        let error = error.expect_err("rejected");
         assert_eq!(error.is_retryable(), is_retryable, "{status}");
         let shown = error.to_string();
         assert!(
@@ -179,7 +179,7 @@ async fn a_phone_gets_its_pin_after_a_retry() {
         ..Sms::default()
     };
     let provider = || Some(provider(&settings));
-    texts.refuse_next(503);
+    texts.reject_next(503);
     let retry_at_ms = retry_at_of(provider(), job(1_000, 0)).await;
     assert_eq!(retry_at_ms, NOON_MS + RETRY_PAUSE_MS);
     assert_eq!(retry_at_of(provider(), job(1_000, 1)).await, 0);

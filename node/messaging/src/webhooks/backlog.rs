@@ -59,23 +59,25 @@ impl Chat {
 
     /// Erases the texts that `change` edits or deletes, as the queue has done with its entries.
     fn withdraw(&mut self, change: &Envelope, incarnation: u64) {
-        let Some(about) = change.about.as_deref().filter(|about| about.withdraws()) else {
+        let Some(about) = change.relates_to.as_deref().filter(|about| about.redacts()) else {
             return;
         };
-        let target = about.place.unwrap_or_default();
+        let target = about.message_ref.unwrap_or_default();
         for (seq, envelope) in &mut self.waiting {
             let is_target = if envelope.group.is_empty() {
                 *seq == target.seq && [0, incarnation].contains(&target.incarnation)
             } else {
-                envelope.place.is_some_and(|place| place.seq == target.seq)
+                envelope
+                    .message_ref
+                    .is_some_and(|place| place.seq == target.seq)
             };
-            let is_earlier_edit = envelope.about.as_deref().is_some_and(|about| {
+            let is_earlier_edit = envelope.relates_to.as_deref().is_some_and(|about| {
                 about.relation() == Relation::Edit
-                    && about.place.unwrap_or_default().seq == target.seq
+                    && about.message_ref.unwrap_or_default().seq == target.seq
             });
             if is_target || is_earlier_edit {
                 envelope.body.clear();
-                envelope.is_withdrawn = true;
+                envelope.is_redacted = true;
             }
         }
     }
@@ -98,7 +100,7 @@ impl Backlog {
             let mark = ReadMark {
                 from: name.clone(),
                 up_to: Some(Cursor { incarnation, seq }),
-                place: envelope.place,
+                message_ref: envelope.message_ref,
             };
             self.unread.insert(seq, mark);
             self.unfinished.insert(seq);
@@ -224,7 +226,7 @@ mod tests {
         Envelope {
             from: from.to_owned(),
             group: group.to_owned(),
-            place: Some(Cursor {
+            message_ref: Some(Cursor {
                 seq,
                 ..Cursor::default()
             }),
@@ -247,9 +249,9 @@ mod tests {
         for (group, first_seq) in [("", 1), ("group.team", 71)] {
             let message = |offset: u64| text("ann", group, first_seq + offset);
             let change = |offset, relation: Relation| Envelope {
-                about: Some(Box::new(Reference {
+                relates_to: Some(Box::new(Reference {
                     relation: relation.into(),
-                    place: message(0).place,
+                    message_ref: message(0).message_ref,
                     ..Reference::default()
                 })),
                 ..message(offset)
@@ -259,7 +261,7 @@ mod tests {
             let envelopes = backlog.start(Instant::now()).unwrap().envelopes;
             let erased = envelopes
                 .iter()
-                .map(|it| it.is_withdrawn && it.body.is_empty());
+                .map(|it| it.is_redacted && it.body.is_empty());
             assert_eq!(erased.collect::<Vec<_>>(), [true, false, true, false]);
         }
     }

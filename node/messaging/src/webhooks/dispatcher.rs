@@ -97,19 +97,19 @@ impl Caller {
             ..Attach::default()
         };
         let line = Line::open(&self.sessions, &service, Some(attach)).await;
-        let mut line = line.map_err(refused)?;
+        let mut line = line.map_err(rejected)?;
         let (mut calls, mut marks) = (FuturesUnordered::new(), FuturesUnordered::new());
         let (mut backlog, mut acked_seq, mut is_acking) = (Backlog::default(), 0, false);
         let mut entries_by = Some(Instant::now() + ENTRIES_WITHIN);
         while entries_by.is_some() || is_acking || !backlog.is_empty() || !marks.is_empty() {
             tokio::select! {
-                frame = line.next() => match frame.map_err(refused)? {
+                frame = line.next() => match frame.map_err(rejected)? {
                     Frame::Entries(entries) => {
                         entries_by = None;
                         backlog.add(entries);
                     }
-                    Frame::Ack(answer) => {
-                        answer.error.map_or(Ok(()), Err).map_err(refused)?;
+                    Frame::Ack(response) => {
+                        response.error.map_or(Ok(()), Err).map_err(rejected)?;
                         is_acking = false;
                         marks.push(self.mark_read(&service, backlog.take_read_marks(acked_seq)));
                     }
@@ -147,14 +147,14 @@ impl Caller {
         let (replies, mut failed) = batch.replies(&self.call(service, &call).await?);
         if !replies.is_empty() {
             let line = Line::open(&self.sessions, service, None).await;
-            let (mut line, mut patience) = (line.map_err(refused)?, GROUPS_WAIT_MAX);
+            let (mut line, mut patience) = (line.map_err(rejected)?, GROUPS_WAIT_MAX);
             for reply in &replies {
                 let is_sent = send(&mut line, reply, &mut patience).await;
-                failed += usize::from(!is_sent.map_err(refused)?);
+                failed += usize::from(!is_sent.map_err(rejected)?);
             }
         }
         if failed > 0 {
-            metrics::REFUSED_REPLIES.handle().increment(failed as u64);
+            metrics::REJECTED_REPLIES.handle().increment(failed as u64);
             let service = service.as_str();
             tracing::warn!(
                 service,
@@ -168,7 +168,7 @@ impl Caller {
     async fn mark_read(&self, service: &UserId, marks: Vec<ReadMark>) {
         if let Err(error) = self.sessions.accounts.mark_read(service, marks).await {
             // The messages are delivered, and the next mark of their chat covers them.
-            tracing::debug!(code = error.code, "a read mark of a service is refused");
+            tracing::debug!(code = error.code, "a read mark of a service is rejected");
         }
     }
 
@@ -180,7 +180,7 @@ impl Caller {
             .accounts
             .service(service)
             .await
-            .map_err(refused)?;
+            .map_err(rejected)?;
         let webhook = known.service.and_then(|service| service.webhook);
         let url = webhook.ok_or(Removed)?.url;
         let reach = check_url(&context.config.app, &url).map_err(|why| anyhow!(why))?;
@@ -188,14 +188,14 @@ impl Caller {
         let call = http_client::signed(call, &known.webhook_secret, (context.wall)() / 1000, body);
         let call = call.build().map_err(reqwest::Error::without_url)?;
         let exchange = async {
-            let answer = self.clients.send(reach, call).await?;
-            let status = answer.status();
+            let response = self.clients.send(reach, call).await?;
+            let status = response.status();
             ensure!(status.is_success(), "the program has answered {status}");
-            let answer = http_client::body(answer, ANSWER_BYTES_MAX).await?;
-            answer.context("the program's answer has more than 1 MiB")
+            let response = http_client::body(response, ANSWER_BYTES_MAX).await?;
+            response.context("the program's answer has more than 1 MiB")
         };
-        let answer = timeout(http_client::ANSWER_TIMEOUT, exchange).await;
-        answer.context("the call timed out")?
+        let response = timeout(http_client::ANSWER_TIMEOUT, exchange).await;
+        response.context("the call timed out")?
     }
 }
 
@@ -262,7 +262,7 @@ async fn until(at: Option<Instant>) {
     }
 }
 
-/// Sends a reply, and waits while the service is over its rate. False if the reply is refused for good, or if it is for a group and
+/// Sends a reply, and waits while the service is over its rate. False if the reply is rejected for good, or if it is for a group and
 /// would wait for longer than the `patience` that is left.
 async fn send(line: &mut Line, reply: &Reply, patience: &mut Duration) -> Result<bool, Error> {
     loop {
@@ -284,7 +284,7 @@ async fn send(line: &mut Line, reply: &Reply, patience: &mut Duration) -> Result
     }
 }
 
-/// Whether a final refusal is about the session, and says nothing about a message.
+/// Whether a final rejection is about the session, and says nothing about a message.
 fn ends_session(code: Code) -> bool {
     use Code::{BadCursor, Displaced, Internal, Suspended, Unauthenticated};
     matches!(
@@ -293,6 +293,6 @@ fn ends_session(code: Code) -> bool {
     )
 }
 
-fn refused(error: Error) -> anyhow::Error {
+fn rejected(error: Error) -> anyhow::Error {
     anyhow!("{}: {}", error.code().as_str_name(), error.message)
 }

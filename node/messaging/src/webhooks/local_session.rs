@@ -9,7 +9,7 @@ use roost_cluster::router::client_errors;
 use roost_proto::v1::client_frame::Frame as In;
 use roost_proto::v1::server_frame::Frame as Out;
 use roost_proto::v1::{
-    Ack, Attach, ClientFrame, Code, Cursor, Error, Hello, Kind, ReceiptAck, Send, SendAnswer,
+    Ack, Attach, ClientFrame, Code, Cursor, Error, Hello, Kind, ReceiptAck, Send, SendResponse,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -60,10 +60,10 @@ impl Line {
         id: &str,
         text: &str,
         ttl_ms: u64,
-    ) -> Result<SendAnswer, Error> {
+    ) -> Result<SendResponse, Error> {
         // Each message has a chain of its own. The order holds because the next one waits for this answer.
         let send = Send {
-            chain: rand::random_range(1..=u64::MAX),
+            producer_id: rand::random_range(1..=u64::MAX),
             position: 1,
             kind: Kind::Text.into(),
             body: text.to_owned().into(),
@@ -75,7 +75,7 @@ impl Line {
     }
 
     /// The status of a message that the service has sent.
-    pub async fn status(&mut self, to: &UserId, id: &str) -> Result<SendAnswer, Error> {
+    pub async fn status(&mut self, to: &UserId, id: &str) -> Result<SendResponse, Error> {
         let question = Send {
             status_of: Some(Cursor::default()),
             ..Send::default()
@@ -95,12 +95,12 @@ impl Line {
         self.say(In::Ack(Ack { cursor })).await;
     }
 
-    async fn ask(&mut self, to: &UserId, id: &str, send: Send) -> Result<SendAnswer, Error> {
+    async fn ask(&mut self, to: &UserId, id: &str, send: Send) -> Result<SendResponse, Error> {
         let (id, to) = (id.to_owned(), to.to_string());
         self.say(In::Send(Send { id, to, ..send })).await;
         loop {
-            if let Out::Answer(mut answer) = self.next().await? {
-                return answer.error.take().map_or(Ok(answer), Err);
+            if let Out::Send(mut response) = self.next().await? {
+                return response.error.take().map_or(Ok(response), Err);
             }
         }
     }

@@ -13,7 +13,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-/// Replies in one answer of a webhook. Further ones are counted as refused.
+/// Replies in one answer of a webhook. Further ones are counted as rejected.
 const REPLIES_MAX: usize = 500;
 
 /// The ids of replies begin like this.
@@ -49,7 +49,7 @@ struct Written {
 impl Batch {
     /// Returns the messages for the program, without texts that were withdrawn while they waited.
     pub(super) fn messages(&self) -> Vec<Value> {
-        let messages = self.envelopes.iter().filter(|it| !it.is_withdrawn);
+        let messages = self.envelopes.iter().filter(|it| !it.is_redacted);
         messages.filter_map(|it| message(id(it), it)).collect()
     }
 
@@ -57,8 +57,8 @@ impl Batch {
     /// answer counts as one; plain text without brackets, such as `OK`, has none.
     ///
     /// The reply of a program gets no reply. Two programs in one group would otherwise answer each other forever.
-    pub(super) fn replies(&self, answer: &[u8]) -> (Vec<Reply>, usize) {
-        let text = String::from_utf8_lossy(answer);
+    pub(super) fn replies(&self, response: &[u8]) -> (Vec<Reply>, usize) {
+        let text = String::from_utf8_lossy(response);
         let text = text.trim_start_matches('\u{feff}').trim();
         let Ok(WrittenAnswer { replies }) = serde_json::from_str(text) else {
             let is_plain = text == "[]" || !text.contains(['{', '[', char::REPLACEMENT_CHARACTER]);
@@ -111,9 +111,12 @@ fn message(id: String, envelope: &Envelope) -> Option<Value> {
         "sent_at_ms": envelope.sent_at_ms,
     });
     let file = file_of(envelope);
-    let text = file.as_ref().map(|file| file.text.as_str().into());
+    let text = file.as_ref().map(|file| file.caption.as_str().into());
     let text = text.or_else(|| text_of(envelope));
-    let kind = match (envelope.about.as_ref().map(|about| about.relation()), &text) {
+    let kind = match (
+        envelope.relates_to.as_ref().map(|about| about.relation()),
+        &text,
+    ) {
         (Some(Relation::Reaction), _) => "reaction",
         (Some(Relation::Edit), _) => "edit",
         (Some(Relation::Deletion), _) => "deletion",
@@ -124,12 +127,12 @@ fn message(id: String, envelope: &Envelope) -> Option<Value> {
     };
     message["kind"] = kind.into();
     message["text"] = text.as_deref().unwrap_or_default().into();
-    if let Some(about) = &envelope.about {
+    if let Some(about) = &envelope.relates_to {
         let (from, seq) = (
             app_ids::address(&about.author),
-            about.place.unwrap_or_default().seq,
+            about.message_ref.unwrap_or_default().seq,
         );
-        let id = Some(hex(&envelope.about_id)).filter(|id| !id.is_empty());
+        let id = Some(hex(&envelope.relates_to_id)).filter(|id| !id.is_empty());
         message["relates_to"] = json!({"id": id, "from": from, "seq": seq});
     }
     if kind == "data" {
@@ -169,7 +172,7 @@ mod tests {
     fn a_message_that_is_resent_after_a_restore_keeps_its_id() {
         let mut restored = batch();
         let (incarnation, seq) = (1, 1 << 40);
-        restored.envelopes[0].place = Some(Cursor { incarnation, seq });
+        restored.envelopes[0].message_ref = Some(Cursor { incarnation, seq });
         assert_eq!(restored.messages(), batch().messages());
         restored.envelopes[0].sent_at_ms += 1;
         assert_ne!(restored.messages()[0]["id"], id_at(0));
@@ -189,8 +192,8 @@ mod tests {
     fn a_reply_goes_to_the_chat_of_its_message_under_an_id_that_repeats() {
         let written = [id_at(1), id_at(0), id_at(1), "other".into()]
             .map(|id| json!({"message": id, "text": "Hi"}));
-        let answer = format!("\u{feff}{}", json!({"replies": written}));
-        let (replies, malformed) = batch().replies(answer.as_bytes());
+        let response = format!("\u{feff}{}", json!({"replies": written}));
+        let (replies, malformed) = batch().replies(response.as_bytes());
         assert!(replies.iter().all(|it| it.to.as_str() == "group.app.team"));
         let ids: Vec<_> = replies.into_iter().map(|it| it.id).collect();
         let wanted = [(1, 1), (0, 1), (1, 2)].map(|(at, n)| format!("reply.{}.{n}", id_at(at)));
@@ -199,31 +202,31 @@ mod tests {
 
     #[test]
     fn an_unreadable_answer_is_counted() {
-        for answer in ["", "OK", "[]", "{}"] {
-            assert_eq!(batch().replies(answer.as_bytes()), (Vec::new(), 0));
+        for response in ["", "OK", "[]", "{}"] {
+            assert_eq!(batch().replies(response.as_bytes()), (Vec::new(), 0));
         }
         let utf16 = b"\xff\xfe{\0}\0";
-        for answer in [
+        for response in [
             &b"Warning: x {}"[..],
             b"[{}, {}]",
             b"[{}]x",
             b"\x1f\x8b",
             utf16,
         ] {
-            assert_eq!(batch().replies(answer), (Vec::new(), 1), "{answer:?}");
+            assert_eq!(batch().replies(response), (Vec::new(), 1), "{response:?}");
         }
     }
 
     #[test]
     fn half_an_emoji_in_one_reply_costs_no_other() {
-        let answer = r#"{"replies": [{"message": "FIRST", "text": "\ud83d"}, {"message": "LAST", "text": "Hi"}]}"#;
-        let answer = answer
+        let response = r#"{"replies": [{"message": "FIRST", "text": "\ud83d"}, {"message": "LAST", "text": "Hi"}]}"#;
+        let response = response
             .replace("FIRST", &id_at(0))
             .replace("LAST", &id_at(1));
-        let answer = answer.as_bytes();
-        let (replies, malformed) = batch().replies(answer);
+        let response = response.as_bytes();
+        let (replies, malformed) = batch().replies(response);
         assert_eq!((replies.len(), malformed), (1, 1));
-        assert_eq!(batch().replies(&answer[..50]), (Vec::new(), 1));
+        assert_eq!(batch().replies(&response[..50]), (Vec::new(), 1));
     }
 
     #[test]
@@ -236,8 +239,8 @@ mod tests {
             let mut batch = batch();
             let envelope = &mut batch.envelopes[1];
             (envelope.from, envelope.id) = (from.into(), id.into());
-            let answer = json!({"replies": [{"message": super::id(envelope), "text": "Hi"}]});
-            let (replies, _) = batch.replies(answer.to_string().as_bytes());
+            let response = json!({"replies": [{"message": super::id(envelope), "text": "Hi"}]});
+            let (replies, _) = batch.replies(response.to_string().as_bytes());
             assert_eq!(replies.len(), answered, "{from} {id}");
         }
     }

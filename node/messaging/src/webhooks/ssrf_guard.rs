@@ -149,7 +149,7 @@ mod tests {
         let is_encrypted = false;
         let private = Some(Reach::Private { is_encrypted });
         assert_eq!(reach("http://bots.internal:8080/"), private);
-        for refused in [
+        for rejected in [
             "http://example.com/",
             "http://bots.internal@example.com/",
             "file:///etc/passwd",
@@ -163,7 +163,7 @@ mod tests {
             "https://[64:ff9b::a00:1]/",
             "https://[fd00::1]/",
         ] {
-            assert_eq!(reach(refused), None, "{refused}");
+            assert_eq!(reach(rejected), None, "{rejected}");
         }
     }
 
@@ -182,7 +182,7 @@ mod tests {
                 _ = proxy.accept() => assert!(is_proxied, "{url}"),
                 result = clients.send(Reach::Public, request) => {
                     assert!(!is_proxied, "{url}: {result:?}");
-                    assert_eq!(result.expect_err("refused").to_string(), PRIVATE);
+                    assert_eq!(result.expect_err("rejected").to_string(), PRIVATE);
                 }
             }
         }
@@ -191,7 +191,10 @@ mod tests {
     #[tokio::test]
     async fn a_name_of_a_private_address_is_not_resolved() {
         let name = "localhost".parse().expect("a name");
-        let refused = PublicOnly.resolve(name).await.err();
-        assert_eq!(refused.map(|error| error.to_string()), Some(PRIVATE.into()));
+        let rejected = PublicOnly.resolve(name).await.err();
+        assert_eq!(
+            rejected.map(|error| error.to_string()),
+            Some(PRIVATE.into())
+        );
     }
 }

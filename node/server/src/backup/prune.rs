@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use roost_proto::storage::Contents;
+use roost_proto::storage::BackupManifest;
 
 use super::encryption::Damaged;
 use super::read::{check, parts};
@@ -71,7 +71,7 @@ pub struct Plan {
 }
 
 /// The manifests of all complete backups; `None` if one is damaged.
-type Manifests = BTreeMap<Name, Option<Contents>>;
+type Manifests = BTreeMap<Name, Option<BackupManifest>>;
 
 impl Plan {
     /// Decides what to delete. Changes nothing.
@@ -176,7 +176,7 @@ async fn decide(
     manifests: &Manifests,
     scope: Scope<'_>,
 ) -> Result<BTreeMap<Name, Verdict>> {
-    let initial = |contents: &Option<Contents>| match contents {
+    let initial = |contents: &Option<BackupManifest>| match contents {
         Some(_) => Verdict::Keep,
         None => Verdict::KeepDamaged,
     };

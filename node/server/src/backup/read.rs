@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use object_store::buffered::BufReader;
-use roost_proto::storage::{Contents, FileCopy, ListedFile};
+use roost_proto::storage::{BackupManifest, FileCopy, ListedFile};
 
 use super::encryption::{Damaged, Opener};
 use super::repository::{Repository, file_object, shard_object};
@@ -20,7 +20,7 @@ pub struct Backup<'r> {
     /// Its name there.
     pub name: Name,
     /// Its manifest.
-    pub contents: Contents,
+    pub contents: BackupManifest,
 }
 
 /// A state or a file of a backup, read from its first chunk to its last.
@@ -58,7 +58,7 @@ async fn failures(checks: impl Iterator<Item: Future<Output = Result<()>>>) -> V
 
 /// Returns the objects of a backup apart from its manifest, each with its size in bytes. The states
 /// come first.
-pub(super) fn parts(name: &Name, contents: &Contents) -> impl Iterator<Item = (String, u64)> {
+pub(super) fn parts(name: &Name, contents: &BackupManifest) -> impl Iterator<Item = (String, u64)> {
     let shards = (0..).zip(&contents.shard_bytes);
     let shards = shards.map(move |(shard, bytes)| (shard_object(name, shard), *bytes));
     let files = contents

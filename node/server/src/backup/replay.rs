@@ -340,7 +340,7 @@ fn effect(line: &Line, user: &str, secret: &ClusterSecret) -> Option<(Option<Com
         Action::RemoveWebhook => remove_webhook(),
         Action::SetWebhook => return Some((Some(remove_webhook()), Verdict::WebhookRemoved)),
         // These only read.
-        Action::ExportAccount | Action::ListAccounts | Action::Backup | Action::Refused
+        Action::ExportAccount | Action::ListAccounts | Action::Backup | Action::Rejected
         // A restored cluster has new nodes and a new admin token, and raises its level by itself.
         | Action::SetStanding | Action::RecoverShard | Action::PauseMoves | Action::ResumeMoves | Action::FinishUpgrade | Action::ChangeAdminToken => return None,
     };

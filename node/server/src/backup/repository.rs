@@ -17,7 +17,7 @@ use object_store::{ObjectStore, ObjectStoreExt as _};
 use prost::Message as _;
 use roost_cluster::blobs::BlobId;
 use roost_messaging::media::open_s3;
-use roost_proto::storage::{Contents, ListedFile};
+use roost_proto::storage::{BackupManifest, ListedFile};
 use tokio::io::AsyncWriteExt as _;
 
 use super::encryption::{Damaged, Key, Opener, Sealer};
@@ -187,13 +187,21 @@ impl Repository {
     ///
     /// # Errors
     /// The manifest is missing or damaged, or the repository cannot be read.
-    pub async fn contents(&self, backup: &Name) -> Result<Contents> {
+    pub async fn contents(&self, backup: &Name) -> Result<BackupManifest> {
         let object = contents_object(backup);
-        let read = async { anyhow::Ok(Contents::decode(&self.read_whole(&object).await?[..])?) };
+        let read = async {
+            anyhow::Ok(BackupManifest::decode(
+                &self.read_whole(&object).await?[..],
+            )?)
+        };
         read.await.with_context(|| object.clone())
     }
 
-    pub(super) async fn write_contents(&self, backup: &Name, contents: &Contents) -> Result<()> {
+    pub(super) async fn write_contents(
+        &self,
+        backup: &Name,
+        contents: &BackupManifest,
+    ) -> Result<()> {
         let bytes = contents.encode_to_vec();
         let frames = bytes
             .chunks(FRAME_BYTES)

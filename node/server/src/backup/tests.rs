@@ -12,7 +12,7 @@ use futures::stream;
 use object_store::ObjectStoreExt as _;
 use object_store::memory::InMemory;
 use roost_base::config::Token;
-use roost_proto::storage::{Contents, ListedFile};
+use roost_proto::storage::{BackupManifest, ListedFile};
 use tokio::time::{sleep, timeout};
 
 use super::repository::{BACKUPS, FILES, contents_object, file_object, shard_object};
@@ -70,10 +70,10 @@ async fn backup(repository: &Repository, cluster: &str, day: u64, files: &[&str]
         .pop()
         .map_or(1, |last| last.sequence + 1);
     let name = Name::new(sequence, day * DAY_MS, cluster);
-    let contents = Contents {
+    let contents = BackupManifest {
         shard_bytes: vec![put(repository, &shard_object(&name, 0)).await],
         files: files.iter().map(|id| file(id)).collect(),
-        ..Contents::default()
+        ..BackupManifest::default()
     };
     for file in &contents.files {
         put(repository, &file_object(file)).await;

@@ -17,8 +17,8 @@ use roost_base::types::ReplicaId;
 use roost_client::Code;
 use roost_cluster::raft::ExportedRows;
 use roost_proto::admin::read_backup_request::Part;
-use roost_proto::admin::{Cut, FrozenShard, OwnedFile};
-use roost_proto::storage::{Contents, FileCopy, ListedFile, Media};
+use roost_proto::admin::{BackupSnapshot, OwnedFile, ShardSnapshot};
+use roost_proto::storage::{BackupManifest, FileCopy, ListedFile, Media};
 use roost_state::storage::keys::{Home, Key};
 use roost_state::storage::{Column, keys};
 use tokio::time::{Instant, sleep};
@@ -47,7 +47,7 @@ pub struct Written {
     /// Its name in the repository.
     pub name: Name,
     /// Its manifest.
-    pub contents: Contents,
+    pub contents: BackupManifest,
     /// Size of the files that the repository lacked or had damaged, in bytes.
     pub new_file_bytes: u64,
     /// Number of files that the cluster could not read, and that its last backup does not lack.
@@ -175,7 +175,7 @@ impl Writer<'_> {
     }
 
     /// Copies the states of a cut. The manifest names the files that they need.
-    async fn copy_states(&self, name: &Name, cut: Cut) -> Result<Contents> {
+    async fn copy_states(&self, name: &Name, cut: BackupSnapshot) -> Result<BackupManifest> {
         let (files, shards) = (RefCell::new(Vec::new()), 0..cut.nodes.len() as u32);
         let copies = shards
             .clone()
@@ -190,14 +190,14 @@ impl Writer<'_> {
             }
             self.repository.delete(&unfinished_object(name)).await?;
         }
-        Ok(Contents {
+        Ok(BackupManifest {
             shard_bytes: shard_bytes?,
             files: files.into_inner(),
             time_ms: cut.time_ms,
             cluster_id: cut.cluster_id,
             secret: Bytes::new(),
             active_level: cut.active_level,
-            restorations: cut.restorations,
+            restores: cut.restores,
             replication_factor: cut.replication_factor,
         })
     }
@@ -205,12 +205,12 @@ impl Writer<'_> {
     async fn copy_state(
         &self,
         name: &Name,
-        cut: &Cut,
+        cut: &BackupSnapshot,
         shard: u32,
         files: &RefCell<Vec<ListedFile>>,
     ) -> Result<u64> {
-        let part = Part::Shard(FrozenShard {
-            cut: cut.id,
+        let part = Part::Shard(ShardSnapshot {
+            snapshot_id: cut.id,
             shard,
             node: cut.nodes[shard as usize].clone(),
         });
@@ -228,7 +228,7 @@ impl Writer<'_> {
             .await
     }
 
-    async fn check_states(&self, name: &Name, contents: &Contents) -> Result<()> {
+    async fn check_states(&self, name: &Name, contents: &BackupManifest) -> Result<()> {
         let bytes = contents.shard_bytes.iter().sum();
         self.repository
             .progress
@@ -243,7 +243,7 @@ impl Writer<'_> {
 
     /// Copies the files that the repository lacks or has damaged, and returns their size in bytes.
     /// Marks the files that cannot be copied.
-    async fn copy_files(&self, files: &mut [ListedFile], last: &Contents) -> Result<u64> {
+    async fn copy_files(&self, files: &mut [ListedFile], last: &BackupManifest) -> Result<u64> {
         let repository = self.repository;
         let (there, lost) = (repository.list(FILES).await?, missing(last));
         // A new file is written and then read.
@@ -310,7 +310,7 @@ async fn last_contents(
     repository: &Repository,
     mut backups: Vec<Name>,
     cluster_id: &str,
-) -> Result<Option<Contents>> {
+) -> Result<Option<BackupManifest>> {
     backups.sort_by_key(|name| name.is_of(cluster_id));
     for name in backups.iter().rev() {
         if let Some(contents) = unless_damaged(repository.contents(name).await)? {
@@ -320,21 +320,21 @@ async fn last_contents(
     Ok(None)
 }
 
-fn before_first(secret_file: &Path) -> Result<Contents> {
+fn before_first(secret_file: &Path) -> Result<BackupManifest> {
     let secret = std::fs::read(secret_file).with_context(|| {
         let file = secret_file.display();
         format!(
             "the first backup in a repository needs {file}, which is in each node's data directory"
         )
     })?;
-    Ok(Contents {
+    Ok(BackupManifest {
         secret: secret.into(),
-        ..Contents::default()
+        ..BackupManifest::default()
     })
 }
 
 /// Returns the objects of the files that the cluster could not read for this backup.
-fn missing(contents: &Contents) -> BTreeSet<String> {
+fn missing(contents: &BackupManifest) -> BTreeSet<String> {
     let files = contents.files.iter();
     files
         .filter(|file| file.copy() == FileCopy::Missing)
@@ -344,12 +344,12 @@ fn missing(contents: &Contents) -> BTreeSet<String> {
 
 /// Returns whether a node has answered, but could not deliver the part.
 fn is_unreadable(error: &anyhow::Error) -> bool {
-    error.is::<Incomplete>() || refusal_code(error) == Some(Code::NotDelivered)
+    error.is::<Incomplete>() || rejection_code(error) == Some(Code::NotDelivered)
 }
 
-fn refusal_code(error: &anyhow::Error) -> Option<Code> {
+fn rejection_code(error: &anyhow::Error) -> Option<Code> {
     match error.downcast_ref() {
-        Some(AdminError::Refused(refusal)) => Some(refusal.code),
+        Some(AdminError::Rejected(rejection)) => Some(rejection.code),
         _ => None,
     }
 }
@@ -359,7 +359,7 @@ fn refusal_code(error: &anyhow::Error) -> Option<Code> {
 fn classify(copied: Result<()>) -> Result<FileCopy> {
     match copied {
         Ok(()) => Ok(FileCopy::Stored),
-        Err(error) if refusal_code(&error) == Some(Code::NotFound) => Ok(FileCopy::Released),
+        Err(error) if rejection_code(&error) == Some(Code::NotFound) => Ok(FileCopy::Released),
         Err(error) if is_unreadable(&error) => Ok(FileCopy::Missing),
         Err(error) => Err(error),
     }
@@ -391,7 +391,8 @@ fn list_files(shard: u32, chunk: ExportedRows, files: &mut Vec<ListedFile>) -> R
             [&prefix[..], &key].concat(),
             Media::decode(payload.unwrap_or_default())?,
         );
-        if let (Key::Media(_, owner, id), true) = (Key::decode(Column::State, &key)?, row.is_whole)
+        if let (Key::Media(_, owner, id), true) =
+            (Key::decode(Column::State, &key)?, row.is_complete)
         {
             files.push(ListedFile {
                 shard,
@@ -409,7 +410,11 @@ fn list_files(shard: u32, chunk: ExportedRows, files: &mut Vec<ListedFile>) -> R
 }
 
 /// Checks that no part was deleted meanwhile, by hand or by a command that took over the lease.
-async fn check_is_there(repository: &Repository, name: &Name, contents: &Contents) -> Result<()> {
+async fn check_is_there(
+    repository: &Repository,
+    name: &Name,
+    contents: &BackupManifest,
+) -> Result<()> {
     let mut objects = repository.list(BACKUPS).await?;
     objects.append(&mut repository.list(FILES).await?);
     ensure!(

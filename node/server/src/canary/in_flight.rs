@@ -131,14 +131,14 @@ mod tests {
     #[test]
     fn the_answer_decides_over_a_message_that_is_overtaken() {
         let mut flights = Flights::default();
-        let [lost, refused, arrived] = begin(&mut flights);
+        let [lost, rejected, arrived] = begin(&mut flights);
         assert_eq!(
             flights.arrived(&arrived).map(|arrival| arrival.lost),
             Some(0)
         );
         assert_eq!(flights.oldest(), None, "neither may still arrive");
         assert_eq!(flights.answered(&lost, true), 1);
-        assert_eq!(flights.answered(&refused, false), 0);
+        assert_eq!(flights.answered(&rejected, false), 0);
     }
 
     #[test]

@@ -122,7 +122,7 @@ impl Canary {
         let options = self.options(admin, &user).await?;
         let receiver = Client::connect(options.attach(AttachOptions::default()))?;
         let mut entries = receiver.entries();
-        let mut answers = FuturesUnordered::new();
+        let mut responses = FuturesUnordered::new();
         let mut flights = Flights::default();
         let mut tick = interval(self.interval);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -131,16 +131,16 @@ impl Canary {
                 _ = tick.tick() => {
                     if let Some(id) = flights.begin(Instant::now()) {
                         let options = SendOptions::default().id(&id).ttl(self.time_to_live);
-                        let answer = sender.send(&user, "", options).await?;
-                        answers.push(async move { (id, answer.await) });
+                        let response = sender.send(&user, "", options).await?;
+                        responses.push(async move { (id, response.await) });
                     }
                 }
-                Some((id, answer)) = answers.next() => {
-                    let answer = answer?;
-                    if let Some(error) = &answer.error {
-                        tracing::warn!(%shard, %error, "a message of the canary is refused");
+                Some((id, response)) = responses.next() => {
+                    let response = response?;
+                    if let Some(error) = &response.error {
+                        tracing::warn!(%shard, %error, "a message of the canary is rejected");
                     }
-                    count_lost(shard, flights.answered(&id, answer.is_accepted()));
+                    count_lost(shard, flights.answered(&id, response.is_accepted()));
                 }
                 incoming = entries.next() => {
                     let Some(incoming) = incoming else {
@@ -179,7 +179,7 @@ impl Canary {
     /// each time, so that a lost file or a removed device never locks the canary out.
     async fn options(&self, admin: &Admin, user: &str) -> anyhow::Result<Options> {
         match admin.remove_device(user, DEVICE).await {
-            Err(AdminError::Refused(refusal)) if refusal.code == Code::NotFound => {}
+            Err(AdminError::Rejected(rejection)) if rejection.code == Code::NotFound => {}
             removed => removed?,
         }
         let key = Credentials::draw_key();

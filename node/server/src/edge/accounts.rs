@@ -11,9 +11,9 @@ use roost_proto::accounts::accounts_server::Accounts;
 use roost_proto::accounts::{
     AddPasswordDeviceRequest, BlockedList, ChangeGroupRequest, ChangeGroupResponse, ContactList,
     CreateGroupInviteRequest, CreateGroupRequest, CreateLinkCodeRequest, DeleteAccountRequest,
-    DeleteAccountResponse, DeviceList, FindContactsRequest, FoundContacts, GetGroupRequest,
-    GetGroupTicksRequest, GetProfileRequest, GetProfilesRequest, Group, GroupInvite, GroupList,
-    GroupTicks, JoinGroupRequest, LinkCode, LinkDeviceRequest, ListBlockedRequest,
+    DeleteAccountResponse, DeviceList, FindContactsRequest, FoundContacts, GetGroupReceiptsRequest,
+    GetGroupRequest, GetProfileRequest, GetProfilesRequest, Group, GroupInvite, GroupList,
+    GroupReceipts, JoinGroupRequest, LinkCode, LinkDeviceRequest, ListBlockedRequest,
     ListContactsRequest, ListDevicesRequest, ListGroupsRequest, PasswordDevice, Profile, Profiles,
     Registration, RemoveDeviceRequest, RemoveDeviceResponse, RenameDeviceRequest,
     RenameDeviceResponse, RequestPinRequest, RequestPinResponse, SetBlockedRequest,
@@ -37,7 +37,7 @@ pub struct AccountsService {
 }
 
 impl AccountsService {
-    /// Refuses requests until the node has joined its cluster.
+    /// Rejects requests until the node has joined its cluster.
     #[must_use]
     pub fn new(gate: Arc<Gate>) -> Self {
         Self { gate }
@@ -281,12 +281,12 @@ impl Accounts for AccountsService {
         answer(accounts.group(&by, &request.group).await)
     }
 
-    async fn get_group_ticks(
+    async fn get_group_receipts(
         &self,
-        request: Request<GetGroupTicksRequest>,
-    ) -> Result<Response<GroupTicks>, Status> {
+        request: Request<GetGroupReceiptsRequest>,
+    ) -> Result<Response<GroupReceipts>, Status> {
         let (accounts, by, request) = self.device(request).await?;
-        answer(accounts.group_ticks(&by, request).await)
+        answer(accounts.group_receipts(&by, request).await)
     }
 
     async fn list_groups(

@@ -22,7 +22,7 @@ pub struct MessagingService {
 }
 
 impl MessagingService {
-    /// Refuses sessions until the node has joined its cluster.
+    /// Rejects sessions until the node has joined its cluster.
     #[must_use]
     pub fn new(gate: Arc<Gate>) -> Self {
         Self { gate }

@@ -82,8 +82,8 @@ impl Probed {
         self,
         ask: impl FnOnce(&Gate) -> T + Send + 'static,
     ) -> Result<T, StatusCode> {
-        let answer = self.node.spawn(async move { ask(&self.gate) }).await;
-        answer.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)
+        let response = self.node.spawn(async move { ask(&self.gate) }).await;
+        response.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)
     }
 }
 
@@ -187,9 +187,9 @@ mod tests {
         connection
             .write_all(b"GET /healthz HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n")
             .unwrap();
-        let mut answer = String::new();
-        connection.read_to_string(&mut answer).unwrap();
-        assert!(answer.starts_with("HTTP/1.1 200 OK"), "{answer}");
+        let mut response = String::new();
+        connection.read_to_string(&mut response).unwrap();
+        assert!(response.starts_with("HTTP/1.1 200 OK"), "{response}");
         drop(release);
     }
 }

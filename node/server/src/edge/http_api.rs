@@ -18,21 +18,21 @@ use roost_messaging::accounts::Identity;
 use roost_messaging::service_handle::Gate;
 use roost_messaging::session::Sessions;
 use roost_messaging::webhooks::Line;
-use roost_proto::storage::{GroupEdit, Right};
-use roost_proto::v1::{Code, SendAnswer};
+use roost_proto::storage::{GroupEdit, Scope};
+use roost_proto::v1::{Code, SendResponse};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
 use super::http_request;
-use super::http_request::Refused;
+use super::http_request::Rejected;
 
 /// Bytes of a program's request. A larger one gets `TOO_LARGE`.
 const API_REQUEST_BYTES_MAX: usize = 2 << 20;
 
 const DESCRIPTION: &str = include_str!("../../../../proto/openapi.json");
 
-type Answer = Result<Json<Value>, Refused>;
+type Answer = Result<Json<Value>, Rejected>;
 
 pub(super) fn routes(gate: Arc<Gate>) -> Router {
     Router::new()
@@ -52,9 +52,9 @@ struct Caller {
 }
 
 impl FromRequestParts<Arc<Gate>> for Caller {
-    type Rejection = Refused;
+    type Rejection = Rejected;
 
-    async fn from_request_parts(request: &mut Parts, gate: &Arc<Gate>) -> Result<Self, Refused> {
+    async fn from_request_parts(request: &mut Parts, gate: &Arc<Gate>) -> Result<Self, Rejected> {
         let connection = Connection::of(&request.extensions);
         connection.has_asked();
         let header = request.headers.get(header::AUTHORIZATION);
@@ -69,7 +69,7 @@ impl FromRequestParts<Arc<Gate>> for Caller {
 }
 
 impl Caller {
-    async fn with(&self, right: Right) -> Result<Identity, Refused> {
+    async fn with(&self, right: Scope) -> Result<Identity, Rejected> {
         let accounts = &self.sessions.accounts;
         let login = accounts.log_in_service(&self.connection, &self.token, right);
         Ok(login.await?)
@@ -109,7 +109,7 @@ async fn description(State(gate): State<Arc<Gate>>) -> impl IntoResponse {
 }
 
 async fn send(caller: Caller, body: Body) -> Answer {
-    let by = caller.with(Right::Send).await?;
+    let by = caller.with(Scope::Send).await?;
     let NewMessage {
         id,
         to,
@@ -121,12 +121,12 @@ async fn send(caller: Caller, body: Body) -> Answer {
         return Err(invalid("`text` is empty"));
     }
     let mut line = Line::open(&caller.sessions, &by.user, None).await?;
-    let answer = line.send(&to, &id, &text, ttl_ms).await?;
-    Ok(message(&to, &id, &answer))
+    let response = line.send(&to, &id, &text, ttl_ms).await?;
+    Ok(message(&to, &id, &response))
 }
 
 async fn ticks(caller: Caller, path: Result<Path<(String, String)>, PathRejection>) -> Answer {
-    let by = caller.with(Right::Send).await?;
+    let by = caller.with(Scope::Send).await?;
     let Path((to, id)) = path.map_err(invalid)?;
     let to = recipient(&to, &id)?;
     let mut line = Line::open(&caller.sessions, &by.user, None).await?;
@@ -134,7 +134,7 @@ async fn ticks(caller: Caller, path: Result<Path<(String, String)>, PathRejectio
 }
 
 async fn put_user(caller: Caller, id: Result<Path<String>, PathRejection>, body: Body) -> Answer {
-    caller.with(Right::Users).await?;
+    caller.with(Scope::Users).await?;
     let user = app_ids::user(&id.map_err(invalid)?).map_err(invalid)?;
     let UserChange { name, suspended } = read(body).await?;
     let accounts = &caller.sessions.accounts;
@@ -143,7 +143,7 @@ async fn put_user(caller: Caller, id: Result<Path<String>, PathRejection>, body:
 }
 
 async fn put_group(caller: Caller, id: Result<Path<String>, PathRejection>, body: Body) -> Answer {
-    let by = caller.with(Right::Groups).await?;
+    let by = caller.with(Scope::Groups).await?;
     let group = app_ids::group(&id.map_err(invalid)?).map_err(invalid)?;
     let GroupChange { name, add, remove } = read(body).await?;
     let users = |addresses: Vec<String>| {
@@ -159,13 +159,13 @@ async fn put_group(caller: Caller, id: Result<Path<String>, PathRejection>, body
     };
     let accounts = &caller.sessions.accounts;
     let not_added = accounts.manage_group(&by, &group, edit).await?;
-    let mut answer = account(&group);
-    answer["not_added"] = not_added.iter().map(|it| app_ids::address(it)).collect();
-    Ok(answer)
+    let mut response = account(&group);
+    response["not_added"] = not_added.iter().map(|it| app_ids::address(it)).collect();
+    Ok(response)
 }
 
 /// Reads a JSON object. The caller has checked the token, so strangers cannot make a node hold a body.
-async fn read<T: DeserializeOwned>(body: Body) -> Result<T, Refused> {
+async fn read<T: DeserializeOwned>(body: Body) -> Result<T, Rejected> {
     let why = "the request has more than 2 MiB, or has broken off";
     let bytes = to_bytes(body, API_REQUEST_BYTES_MAX).await;
     let bytes = bytes.map_err(|_| client_errors::last(Code::TooLarge, why))?;
@@ -174,14 +174,17 @@ async fn read<T: DeserializeOwned>(body: Body) -> Result<T, Refused> {
     T::deserialize(Value::Object(object)).map_err(invalid)
 }
 
-fn recipient(address: &str, id: &str) -> Result<UserId, Refused> {
+fn recipient(address: &str, id: &str) -> Result<UserId, Rejected> {
     check_message_id(id).map_err(invalid)?;
     app_ids::parse(address).map_err(invalid)
 }
 
-fn message(to: &UserId, id: &str, answer: &SendAnswer) -> Json<Value> {
-    let seq = answer.place.map(|place| place.seq);
-    let status = answer.status().as_str_name().trim_start_matches("STATUS_");
+fn message(to: &UserId, id: &str, response: &SendResponse) -> Json<Value> {
+    let seq = response.message_ref.map(|place| place.seq);
+    let status = response
+        .status()
+        .as_str_name()
+        .trim_start_matches("STATUS_");
     let to = app_ids::address(to.as_str());
     Json(json!({"id": id, "to": to, "status": status.to_lowercase(), "seq": seq}))
 }
@@ -191,6 +194,6 @@ fn account(user: &UserId) -> Json<Value> {
     Json(json!({"address": app_ids::address(user), "roost_id": user}))
 }
 
-fn invalid(error: impl ToString) -> Refused {
-    Refused(client_errors::last(Code::Invalid, &error.to_string()))
+fn invalid(error: impl ToString) -> Rejected {
+    Rejected(client_errors::last(Code::Invalid, &error.to_string()))
 }

@@ -15,21 +15,21 @@ use roost_messaging::session::Sessions;
 use roost_proto::v1::{self, Code};
 use serde_json::Value;
 
-pub(super) fn files(gate: &Gate) -> Result<&Arc<Media>, Refused> {
+pub(super) fn files(gate: &Gate) -> Result<&Arc<Media>, Rejected> {
     gate.media().ok_or_else(early)
 }
 
-fn accounts(gate: &Gate) -> Result<&Accounts, Refused> {
+fn accounts(gate: &Gate) -> Result<&Accounts, Rejected> {
     Ok(&sessions(gate)?.accounts)
 }
 
-pub(super) fn sessions(gate: &Gate) -> Result<&Arc<Sessions>, Refused> {
+pub(super) fn sessions(gate: &Gate) -> Result<&Arc<Sessions>, Rejected> {
     gate.sessions().map_err(|_| early())
 }
 
-fn early() -> Refused {
+fn early() -> Rejected {
     let why = "the node waits for its cluster";
-    Refused(client_errors::retryable(Code::Unavailable, why, 0))
+    Rejected(client_errors::retryable(Code::Unavailable, why, 0))
 }
 
 /// The device that asks, and the files.
@@ -37,13 +37,13 @@ pub(super) async fn enter<'g>(
     gate: &'g Gate,
     connection: &Connection,
     headers: &HeaderMap,
-) -> Result<(Identity, &'g Arc<Media>), Refused> {
+) -> Result<(Identity, &'g Arc<Media>), Rejected> {
     let media = files(gate)?;
     let credential = headers.get(header::AUTHORIZATION);
     let credential = credential.and_then(|value| Credential::from_header(value.to_str().ok()?));
     let credential = credential.ok_or_else(|| {
         let why = "this needs the header `authorization: Basic BASE64`, of USER/DEVICE:KEY";
-        Refused(client_errors::last(Code::Unauthenticated, why))
+        Rejected(client_errors::last(Code::Unauthenticated, why))
     })?;
     connection.has_asked();
     let (by, _) = accounts(gate)?.log_in(connection, credential).await?;
@@ -51,15 +51,15 @@ pub(super) async fn enter<'g>(
 }
 
 /// An error as a browser or a program sees it.
-pub(super) struct Refused(pub(super) v1::Error);
+pub(super) struct Rejected(pub(super) v1::Error);
 
-impl From<v1::Error> for Refused {
+impl From<v1::Error> for Rejected {
     fn from(error: v1::Error) -> Self {
         Self(error)
     }
 }
 
-impl IntoResponse for Refused {
+impl IntoResponse for Rejected {
     fn into_response(self) -> Response {
         let error = self.0;
         let status = match error.code() {

@@ -27,7 +27,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::http_request::{Refused, enter, files};
+use super::http_request::{Rejected, enter, files};
 
 const VERSION: &str = "1.0.0";
 const RESUMABLE: HeaderName = HeaderName::from_static("tus-resumable");
@@ -84,7 +84,7 @@ impl Link {
         media: &Media,
         purpose: Purpose,
         connection: &Connection,
-    ) -> Result<(File, Identity), Refused> {
+    ) -> Result<(File, Identity), Rejected> {
         let parts = (
             &self.owner[..],
             &self.id[..],
@@ -114,7 +114,7 @@ async fn download_linked(
     Extension(connection): Extension<Connection>,
     Path(link): Path<Link>,
     headers: HeaderMap,
-) -> Result<impl IntoResponse, Refused> {
+) -> Result<impl IntoResponse, Rejected> {
     let media = files(&gate)?;
     let (file, _) = link.follow(media, Purpose::Download, &connection).await?;
     let transfer = media.transfer_by_link(&link.owner, &connection)?;
@@ -128,10 +128,10 @@ async fn upload_linked(
     Extension(connection): Extension<Connection>,
     Path(link): Path<Link>,
     body: Body,
-) -> Result<impl IntoResponse, Refused> {
+) -> Result<impl IntoResponse, Rejected> {
     let media = files(&gate)?;
     let (file, by) = link.follow(media, Purpose::Upload, &connection).await?;
-    if file.row.is_whole {
+    if file.row.is_complete {
         return Ok((StatusCode::FORBIDDEN, [FOR_ALL]));
     }
     let _transfer = media.transfer_by_link(&link.owner, &connection)?;
@@ -144,8 +144,8 @@ async fn upload_linked(
     Ok((StatusCode::CREATED, [FOR_ALL]))
 }
 
-fn invalid(why: &str) -> Refused {
-    Refused(client_errors::last(Code::Invalid, why))
+fn invalid(why: &str) -> Rejected {
+    Rejected(client_errors::last(Code::Invalid, why))
 }
 
 async fn describe(State(gate): Files) -> impl IntoResponse {
@@ -172,7 +172,7 @@ async fn create(
     Extension(BasePath(base_path)): Extension<BasePath>,
     Extension(connection): Extension<Connection>,
     headers: HeaderMap,
-) -> Result<impl IntoResponse, Refused> {
+) -> Result<impl IntoResponse, Rejected> {
     let (by, media) = enter(&gate, &connection, &headers).await?;
     let size = number(&headers, &LENGTH);
     let size = size.ok_or_else(|| invalid("an upload needs the header Upload-Length"))?;
@@ -197,7 +197,7 @@ async fn look(
     Extension(connection): Extension<Connection>,
     Path((owner, id)): Path<(String, String)>,
     headers: HeaderMap,
-) -> Result<impl IntoResponse, Refused> {
+) -> Result<impl IntoResponse, Rejected> {
     let (by, media) = enter(&gate, &connection, &headers).await?;
     let file = media.find(&by, &owner, &id).await?;
     let headers = [
@@ -216,14 +216,14 @@ async fn append(
     Path((owner, id)): Path<(String, String)>,
     headers: HeaderMap,
     body: Body,
-) -> Result<Response, Refused> {
+) -> Result<Response, Rejected> {
     let (by, media) = enter(&gate, &connection, &headers).await?;
     let kind = headers.get(header::CONTENT_TYPE);
     if kind.is_none_or(|kind| kind != OFFSET_STREAM) {
         return Ok(StatusCode::UNSUPPORTED_MEDIA_TYPE.into_response());
     }
     let file = media.find(&by, &owner, &id).await?;
-    if by.user.as_str() != owner || file.row.is_whole {
+    if by.user.as_str() != owner || file.row.is_complete {
         return Ok(StatusCode::FORBIDDEN.into_response());
     }
     let stored = media.stored(&file).await?;
@@ -265,7 +265,7 @@ async fn do_as_header_says(
 }
 
 /// Stores what a request brings, until it ends or breaks.
-async fn take(writer: &mut Writer, body: Body) -> Result<(), Refused> {
+async fn take(writer: &mut Writer, body: Body) -> Result<(), Rejected> {
     let (mut body, mut gathered) = (body.into_data_stream(), BytesMut::new());
     loop {
         // What came before an error is kept, so that the client need not send it again.
@@ -290,7 +290,7 @@ async fn forget(
     Extension(connection): Extension<Connection>,
     Path((owner, id)): Path<(String, String)>,
     headers: HeaderMap,
-) -> Result<impl IntoResponse, Refused> {
+) -> Result<impl IntoResponse, Rejected> {
     let (by, media) = enter(&gate, &connection, &headers).await?;
     media.find(&by, &owner, &id).await?;
     if by.user.as_str() != owner {
@@ -306,7 +306,7 @@ async fn release(
     Extension(connection): Extension<Connection>,
     Path((owner, id)): Path<(String, String)>,
     headers: HeaderMap,
-) -> Result<impl IntoResponse, Refused> {
+) -> Result<impl IntoResponse, Rejected> {
     let (by, media) = enter(&gate, &connection, &headers).await?;
     media.release(&by, &owner, &id).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -317,7 +317,7 @@ async fn download(
     Extension(connection): Extension<Connection>,
     Path((owner, id)): Path<(String, String)>,
     headers: HeaderMap,
-) -> Result<Response, Refused> {
+) -> Result<Response, Rejected> {
     let (by, media) = enter(&gate, &connection, &headers).await?;
     let file = media.find(&by, &owner, &id).await?;
     let transfer = media.transfer(by.user.to_string(), &connection)?;
@@ -330,9 +330,9 @@ async fn content_of(
     file: File,
     transfer: Transfer,
     headers: &HeaderMap,
-) -> Result<Response, Refused> {
-    if !file.row.is_whole {
-        return Err(Refused(client_errors::last(
+) -> Result<Response, Rejected> {
+    if !file.row.is_complete {
+        return Err(Rejected(client_errors::last(
             Code::NotFound,
             "the upload has not ended",
         )));
@@ -372,7 +372,7 @@ async fn content_of(
     }
     let body = Body::from_stream(content(media, file, transfer, range).await?);
     response.body(body).map_err(|_| {
-        Refused(client_errors::last(
+        Rejected(client_errors::last(
             Code::Internal,
             "the media type cannot be sent",
         ))

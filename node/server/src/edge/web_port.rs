@@ -39,7 +39,7 @@ use tower_http::cors::{AllowHeaders, AllowOrigin, Any, CorsLayer};
 use tower_http::services::ServeDir;
 
 use super::accounts::{ACCOUNT_BYTES_MAX, AccountsService};
-use super::http_request::Refused;
+use super::http_request::Rejected;
 use super::{http_api, http_request, media, public_url, websocket};
 
 /// What pages may load: only what this node serves.
@@ -284,7 +284,7 @@ async fn caching(mut request: Request, next: middleware::Next) -> Response {
 }
 
 async fn no_chat() -> (StatusCode, &'static str) {
-    let why = "This node serves no chat: build it with `cargo xtask web`, and put it beside the program as `web`, or set web.files.\n";
+    let why = "This node serves no chat: build it with `cargo xtask web`, and put it beside the program as `web`, or set web.static_dir.\n";
     (StatusCode::NOT_FOUND, why)
 }
 
@@ -303,7 +303,7 @@ async fn session(
     Extension(connection): Extension<Connection>,
     Extension(sockets): Extension<Sockets>,
     upgrade: WebSocketUpgrade,
-) -> Result<Response, Refused> {
+) -> Result<Response, Rejected> {
     let sessions = Arc::clone(http_request::sessions(&web.gate)?);
     let bytes_max = websocket::bytes_max(&web.gate.context.config.queue);
     let is_open = sockets.register(&connection);

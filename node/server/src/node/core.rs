@@ -68,7 +68,7 @@ impl Core {
         })
     }
 
-    /// Refuses new sessions, transfers leaderships, and tells sessions which node to connect to.
+    /// Rejects new sessions, transfers leaderships, and tells sessions which node to connect to.
     pub async fn drain(&self) {
         // Shards whose leadership was not transferred in time elect a new leader a moment later.
         let _ = tokio::time::timeout(DRAIN_MAX, async {

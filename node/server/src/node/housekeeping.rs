@@ -17,7 +17,7 @@ use tokio::time::{Interval, MissedTickBehavior};
 const DISK_TICK: Duration = Duration::from_secs(1);
 /// Number of log purges within [`log_age`](roost_base::config::Storage::log_age).
 const COLLECTIONS_PER_AGE: u32 = 8;
-/// Number of removals of deleted rows within `storage.reclaim_ms`. A log may keep a message for a third of that time. Then
+/// Number of removals of deleted rows within `storage.purge_deadline_ms`. A log may keep a message for a third of that time. Then
 /// the message may just miss one removal, and in the next one wait for a snapshot to end.
 const RECLAIMS_PER_BOUND: u32 = 6;
 
@@ -137,7 +137,7 @@ async fn collect_logs(replicas: Arc<Replicas>) {
 
 /// Removes deleted rows from every file, within the bound that contract C5 states.
 async fn reclaim(context: Arc<NodeContext>) {
-    let bound = Duration::from_millis(context.config.storage.reclaim_ms);
+    let bound = Duration::from_millis(context.config.storage.purge_deadline_ms);
     let mut tick = every(bound / RECLAIMS_PER_BOUND);
     // The first removal is delayed. If a file is damaged, it is better that a replica reads the damage, because only that
     // replica is then replaced. If a compaction reads it, RocksDB accepts no more writes and the whole node must end.

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use roost_base::types::NodeId;
 use roost_cluster::context::{NodeContext, Placement, system_wall_clock};
 use roost_cluster::rocks::crash_points;
-use roost_proto::storage::{KeptIdentity, NodeIdentity};
+use roost_proto::storage::{IdentityFile, NodeIdentity};
 use roost_state::placement::keeps_majority;
 use roost_state::storage;
 use roost_state::storage::keys::Key;
@@ -31,13 +31,13 @@ pub(crate) fn keep(
     data_dir: &Path,
     me: NodeId,
     cluster: &Placement,
-    known: Option<KeptIdentity>,
-) -> anyhow::Result<KeptIdentity> {
+    known: Option<IdentityFile>,
+) -> anyhow::Result<IdentityFile> {
     let is_replaceable = |shard| {
         let copies = cluster.replicas(shard);
         keeps_majority(copies, |(_, node)| *node == me)
     };
-    let kept = KeptIdentity {
+    let kept = IdentityFile {
         node: me.to_string(),
         cluster_id: cluster.cluster_id.clone(),
         is_replaceable: cluster.all_shards().all(is_replaceable),
@@ -75,7 +75,7 @@ pub(crate) async fn follow(context: Arc<NodeContext>) {
 /// Errors of the store.
 pub(crate) fn of_store(
     store: &dyn Store,
-    kept: Option<&KeptIdentity>,
+    kept: Option<&IdentityFile>,
 ) -> Result<NodeIdentity, storage::Error> {
     if let Some(identity) = value::get(store, &Key::Identity)? {
         return Ok(identity);
@@ -99,7 +99,7 @@ pub(crate) fn of_store(
 ///
 /// # Errors
 /// A file that cannot be read, is damaged, or was written by a newer version.
-pub(crate) fn read(data_dir: &Path) -> anyhow::Result<Option<KeptIdentity>> {
+pub(crate) fn read(data_dir: &Path) -> anyhow::Result<Option<IdentityFile>> {
     let path = data_dir.join(NAME);
     let bytes = match fs::read(&path) {
         Ok(bytes) => Bytes::from(bytes),
@@ -108,7 +108,7 @@ pub(crate) fn read(data_dir: &Path) -> anyhow::Result<Option<KeptIdentity>> {
             return Err(error).with_context(|| format!("cannot read {}", path.display()));
         }
     };
-    match value::decode::<KeptIdentity>("identity", NAME.as_bytes(), bytes) {
+    match value::decode::<IdentityFile>("identity", NAME.as_bytes(), bytes) {
         Ok(kept) => Ok(Some(kept)),
         // Not returned as a storage error, because the store itself may be intact.
         Err(error) => bail!(
@@ -120,7 +120,7 @@ pub(crate) fn read(data_dir: &Path) -> anyhow::Result<Option<KeptIdentity>> {
 }
 
 /// Writes the file durably and atomically.
-fn write(data_dir: &Path, kept: &KeptIdentity) -> anyhow::Result<()> {
+fn write(data_dir: &Path, kept: &IdentityFile) -> anyhow::Result<()> {
     let (path, unfinished) = (data_dir.join(NAME), data_dir.join(UNFINISHED_NAME));
     let write = || -> io::Result<()> {
         let mut file = File::create(&unfinished)?;
@@ -139,10 +139,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identity_is_read_back_and_a_damaged_one_is_refused() {
+    fn an_identity_is_read_back_and_a_damaged_one_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(read(dir.path()).unwrap(), None);
-        let kept = KeptIdentity {
+        let kept = IdentityFile {
             node: NodeId::from_random([7; 16]).to_string(),
             cluster_id: "c".to_owned(),
             is_replaceable: true,

@@ -39,7 +39,7 @@ use roost_cluster::syncer::Syncer;
 use roost_messaging::jobs::Worker;
 use roost_messaging::webhooks::Webhooks;
 use roost_messaging::{push, sms};
-use roost_proto::storage::{KeptIdentity, NodeRecord};
+use roost_proto::storage::{IdentityFile, NodeRecord};
 use roost_state::storage::Store;
 use rustix::fs::Mode;
 use rustix::process::umask;
@@ -229,13 +229,13 @@ fn open(
     config: &Config,
     version: &str,
     store: Arc<dyn Store>,
-    kept: Option<KeptIdentity>,
+    kept: Option<IdentityFile>,
     metrics: Option<Exposition>,
 ) -> anyhow::Result<Arc<Founding>> {
     let identity = identity::of_store(&*store, kept.as_ref())?;
     let ages = StoreAges::new(identity.store, rand::random(), Arc::clone(&store))?;
     let record = NodeRecord {
-        store_age: Some(ages.opened()),
+        sync_count: Some(ages.opened()),
         version: version.to_owned(),
         ..record(config, identity.id)
     };

@@ -11,7 +11,7 @@ use tokio::signal::unix::Signal;
 /// Reads the settings from where they were read at the start. Takes the current settings. Blocks.
 pub type Load = Arc<dyn Fn(&Config) -> Result<Config, config::Error> + Send + Sync>;
 
-/// Runs until the node shuts down. What was refused, or waits for a restart, is a warning of the node until the next signal.
+/// Runs until the node shuts down. What was rejected, or waits for a restart, is a warning of the node until the next signal.
 pub(super) async fn run(
     context: Arc<NodeContext>,
     mut hangups: Signal,
@@ -26,7 +26,7 @@ pub(super) async fn run(
                 waiting.join(", ")
             )),
             Err(error) => Some(format!(
-                "the new settings are refused, and all stay as they were: {error}"
+                "the new settings are rejected, and all stay as they were: {error}"
             )),
         };
         if let Some(warning) = &warning {

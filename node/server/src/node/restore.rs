@@ -23,8 +23,10 @@ use roost_cluster::replica::reader;
 use roost_messaging::media::Bucket;
 use roost_proto::storage::change_media::Step;
 use roost_proto::storage::command::Command;
-use roost_proto::storage::{self, ChangeMedia, Contents, FileCopy, ListedFile, Plan, outcome};
-use roost_proto::v1::Restoration;
+use roost_proto::storage::{
+    self, BackupManifest, ChangeMedia, FileCopy, ListedFile, Plan, outcome,
+};
+use roost_proto::v1::RestoreInfo;
 use roost_state::placement;
 use roost_state::shard::{Leap, Machine as _, SKIPPED_MAX, Txn, UserShard};
 use roost_state::storage::keys::Key;
@@ -58,7 +60,7 @@ pub struct Restored {
     pub entries: u64,
 }
 
-/// Refuses a data directory whose restoration has ended early.
+/// Rejects a data directory whose restoration has ended early.
 pub(super) fn check_is_over(data_dir: &Path) -> Result<()> {
     ensure!(
         !data_dir.join(UNFINISHED).exists(),
@@ -179,15 +181,15 @@ fn is_empty(directory: &Path) -> io::Result<bool> {
 }
 
 /// Returns the restores of the new cluster, oldest first.
-fn restores(config: &Config, contents: &Contents, id: u64) -> Vec<Restoration> {
+fn restores(config: &Config, contents: &BackupManifest, id: u64) -> Vec<RestoreInfo> {
     let now_ms = system_wall_clock()();
     // A time in the future is from a wrong clock. Clients then resend all that they still can.
     let backup_ms = match contents.time_ms {
         time_ms if time_ms <= now_ms => time_ms,
         _ => now_ms.saturating_sub(config.queue.dedup_window_ms),
     };
-    let mut all = contents.restorations.clone();
-    all.push(Restoration {
+    let mut all = contents.restores.clone();
+    all.push(RestoreInfo {
         id,
         backup_ms,
         restored_ms: now_ms,
@@ -200,7 +202,7 @@ fn plan(
     backup: &Backup<'_>,
     node: String,
     token: &AdminToken,
-    restorations: Vec<Restoration>,
+    restores: Vec<RestoreInfo>,
 ) -> Result<Plan> {
     let plan = placement::plan(
         uuid::Uuid::from_bytes(rand::random()).to_string(),
@@ -212,7 +214,7 @@ fn plan(
     Ok(Plan {
         secret: backup.contents.secret.clone(),
         active_level: backup.contents.active_level,
-        restorations,
+        restores,
         ..plan
     })
 }
@@ -289,7 +291,7 @@ impl NewShard {
                 user: file.owner.clone(),
                 by_device: 0,
                 id: file.id.clone(),
-                step: Some(Step::Forget(true)),
+                step: Some(Step::Delete(true)),
             };
             self.apply(config, Command::ChangeMedia(forget))?;
         }
@@ -314,7 +316,7 @@ impl NewShard {
         Ok(())
     }
 
-    /// Applies a command at the time of the backup. False if it is refused.
+    /// Applies a command at the time of the backup. False if it is rejected.
     fn apply(&self, config: &Config, command: Command) -> Result<bool> {
         let sums = reader(&self.view).applied()?;
         let batch = storage::Batch {
@@ -331,7 +333,7 @@ impl NewShard {
         self.view.store().write(Batch(txn.into_ops()))?;
         Ok(!matches!(
             outcome.and_then(|it| it.outcome),
-            Some(outcome::Outcome::Refused(_))
+            Some(outcome::Outcome::Rejected(_))
         ))
     }
 }

@@ -147,8 +147,8 @@ fn apply(machine: &impl Machine, log: &[(u64, Kind)]) -> (u128, Vec<Discriminant
         let applied = machine.apply(&mut txn, &batch);
         let outcomes = applied.expect("the store is whole").outcomes;
         let is_accepted = match &outcomes[0].outcome {
-            Some(outcome::Outcome::Send(send)) => send.answers.iter().any(|a| a.error.is_none()),
-            Some(outcome::Outcome::Refused(_)) | None => false,
+            Some(outcome::Outcome::Send(send)) => send.responses.iter().any(|a| a.error.is_none()),
+            Some(outcome::Outcome::Rejected(_)) | None => false,
             Some(_) => true,
         };
         accepted.extend(is_accepted.then(|| discriminant(kind)));
@@ -292,7 +292,7 @@ impl Service for RaftOnly {
         async move {
             let response = match request.request {
                 Some(request::Request::Raft(raft)) => match group.handle(raft).await {
-                    Ok(answer) => Some(response::Response::Raft(answer)),
+                    Ok(reply) => Some(response::Response::Raft(reply)),
                     Err(failure) => Some(response::Response::Failure(failure)),
                 },
                 Some(request::Request::Heartbeats(heartbeats)) => Some(

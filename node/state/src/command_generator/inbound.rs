@@ -28,7 +28,9 @@ impl Author<'_> {
             Content::Subscription(_) => (Content::Subscription(self.subscription()), to),
             Content::GroupMessage(_) => (Content::GroupMessage(self.group_message()), to),
             Content::GroupReceipt(_) => (Content::GroupReceipt(self.group_receipt()), self.group()),
-            Content::GroupAnswer(_) => (Content::GroupAnswer(self.group_answer()), self.group()),
+            Content::GroupResponse(_) => {
+                (Content::GroupResponse(self.group_answer()), self.group())
+            }
             Content::Undelivered(_) => (Content::Undelivered(self.undelivered()), to),
             Content::ContactCheck(_) => (Content::ContactCheck(self.contact_check()), to),
             Content::Recovered(_) => (Content::Recovered(self.mostly(0) as u32), to),
@@ -57,7 +59,7 @@ impl Author<'_> {
             } else {
                 self.below(self.messages + 8)
             },
-            exactly: if is_exact {
+            ranges: if is_exact {
                 vec![self.range()]
             } else {
                 Vec::new()
@@ -74,20 +76,20 @@ impl Author<'_> {
         }
     }
 
-    pub(super) fn subscription(&mut self) -> SubscriptionStep {
-        SubscriptionStep {
+    pub(super) fn subscription(&mut self) -> SubscriptionChange {
+        SubscriptionChange {
             from: self.person(),
-            step: i32::from(self.byte() % 5),
+            action: i32::from(self.byte() % 5),
         }
     }
 
     pub(super) fn contact_check(&mut self) -> v1::Contact {
         v1::Contact {
             user: self.person(),
-            sees: self.flag(),
-            is_seen: self.flag(),
-            asks: self.flag(),
-            is_asked: self.flag(),
+            is_subscribed: self.flag(),
+            is_subscriber: self.flag(),
+            is_pending_out: self.flag(),
+            is_pending_in: self.flag(),
             ..v1::Contact::default()
         }
     }
@@ -107,7 +109,7 @@ impl Author<'_> {
                 removed: removed.unwrap_or_default(),
                 roles: Vec::new(),
                 only_admins_post: false,
-                has_new_picture: false,
+                has_new_avatar: false,
             };
             let notice = Notice {
                 notice: Some(notice::Notice::GroupChanged(change)),
@@ -123,10 +125,10 @@ impl Author<'_> {
         }
     }
 
-    pub(super) fn group_answer(&mut self) -> GroupAnswer {
-        GroupAnswer {
+    pub(super) fn group_answer(&mut self) -> GroupResponse {
+        GroupResponse {
             incarnation: 1,
-            place: self.below(self.messages + 8),
+            message_ref: self.below(self.messages + 8),
             joined: vec![self.member()],
             absent: vec![self.member()],
         }
@@ -159,13 +161,13 @@ impl Author<'_> {
             body: self.body(),
             sent_at_ms: self.now_ms,
             to: to.to_owned(),
-            place: self.cursor(),
+            message_ref: self.cursor(),
             group: group.to_owned(),
             member: 0,
             urgent: self.rarely(),
-            about: self.rarely().then(|| Box::new(self.reference(from))),
-            is_withdrawn: false,
-            about_id: bytes::Bytes::new(),
+            relates_to: self.rarely().then(|| Box::new(self.reference(from))),
+            is_redacted: false,
+            relates_to_id: bytes::Bytes::new(),
         }
     }
 }

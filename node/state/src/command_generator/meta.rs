@@ -28,10 +28,10 @@ impl Author<'_> {
         u64::from(self.byte() % 6)
     }
 
-    pub(super) fn set_standing(&mut self) -> SetStanding {
-        SetStanding {
+    pub(super) fn set_standing(&mut self) -> SetNodeState {
+        SetNodeState {
             node: self.node().id,
-            standing: i32::from(self.byte() % 6),
+            state: i32::from(self.byte() % 6),
             accepts_loss: self.flag(),
         }
     }
@@ -58,7 +58,7 @@ impl Author<'_> {
             shard: self.shard(),
             from: self.replica(),
             to: self.replica(),
-            withdrawn: self.flag(),
+            cancelled: self.flag(),
             was_cancelled: self.flag(),
         }
     }
@@ -77,8 +77,8 @@ impl Author<'_> {
         }
     }
 
-    pub(super) fn change_admin_token(&mut self) -> ChangeAdminToken {
-        ChangeAdminToken {
+    pub(super) fn change_admin_token(&mut self) -> RotateAdminToken {
+        RotateAdminToken {
             old_hash: self.rare_hash(),
             token: AdminToken::from_random([self.byte(); 32]).reveal(),
         }

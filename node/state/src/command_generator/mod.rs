@@ -1,7 +1,7 @@
 //! Commands of every kind, made of any bytes, for the tests of the state machines: the fuzz target `commands`, the properties of
 //! `shard`, and `tests/it/determinism.rs`.
 //!
-//! Most commands are valid, because a refused command tests little. A new kind of command, or a new field of one, does not compile
+//! Most commands are valid, because a rejected command tests little. A new kind of command, or a new field of one, does not compile
 //! before this module makes it.
 
 mod inbound;
@@ -59,13 +59,13 @@ const LIMITS: Limits = Limits {
     queue_bytes_max: 8_000,
     dedup_window_ms: 2 * DAY_MS,
     sender_ids_max: 20,
-    chains_max: 2,
+    producers_max: 2,
     devices_max: 3,
     outbox_rows_max: 12,
     receipt_bytes_max: 500,
     receipt_age_max_ms: 3 * DAY_MS,
     device_idle_max_ms: 2 * DAY_MS,
-    texts_per_day_max: 4,
+    sms_per_day_max: 4,
     media_bytes_max: 200_000,
 };
 
@@ -188,7 +188,7 @@ fn first() -> Vec<Kind> {
             ..GroupEdit::default()
         })),
     });
-    let cluster = Kind::Found(Found { plan: Some(plan()) });
+    let cluster = Kind::Bootstrap(Bootstrap { plan: Some(plan()) });
     let devices = USERS[..PEOPLE - 1].iter().map(device);
     devices.chain([group, cluster]).collect()
 }
@@ -410,7 +410,7 @@ impl Author<'_> {
             Kind::OutboxTrim(_) => Kind::OutboxTrim(self.outbox_trim()),
             Kind::SweepIds(SweepIds {}) => Kind::SweepIds(SweepIds {}),
             Kind::RequestPin(_) => Kind::RequestPin(self.request_pin()),
-            Kind::TakeText(_) => Kind::TakeText(TakeText {
+            Kind::ReserveSms(_) => Kind::ReserveSms(ReserveSms {
                 request: 1 + self.below(4),
                 is_refund: self.rarely(),
             }),
@@ -425,7 +425,7 @@ impl Author<'_> {
             Kind::Register(_) => Kind::Register(self.register()),
             Kind::CreateLink(_) => Kind::CreateLink(self.create_link()),
             Kind::RenameDevice(_) => Kind::RenameDevice(self.rename_device()),
-            Kind::SeeDevice(_) => Kind::SeeDevice(self.see_device()),
+            Kind::TouchDevice(_) => Kind::TouchDevice(self.see_device()),
             Kind::SetBlocked(_) => Kind::SetBlocked(self.set_blocked()),
             Kind::SetLock(_) => Kind::SetLock(self.set_lock()),
             Kind::Suspend(_) => Kind::Suspend(Suspend {
@@ -447,14 +447,14 @@ impl Author<'_> {
             Kind::ChangeMedia(_) => Kind::ChangeMedia(self.change_media()),
             Kind::AddAppUser(_) => Kind::AddAppUser(self.add_app_user()),
             Kind::ChangeService(_) => Kind::ChangeService(self.change_service()),
-            Kind::Found(_) => Kind::Found(Found { plan: Some(plan()) }),
+            Kind::Bootstrap(_) => Kind::Bootstrap(Bootstrap { plan: Some(plan()) }),
             Kind::UpdateNode(_) => Kind::UpdateNode(UpdateNode {
                 node: Some(self.node()),
             }),
             Kind::JoinNode(_) => Kind::JoinNode(JoinNode {
                 node: Some(self.node()),
             }),
-            Kind::SetStanding(_) => Kind::SetStanding(self.set_standing()),
+            Kind::SetNodeState(_) => Kind::SetNodeState(self.set_standing()),
             Kind::RetireNode(_) => Kind::RetireNode(RetireNode {
                 node: self.node().id,
             }),
@@ -466,12 +466,14 @@ impl Author<'_> {
             Kind::PauseMoves(_) => Kind::PauseMoves(PauseMoves {
                 paused: self.flag(),
             }),
-            Kind::Compare(Compare {}) => Kind::Compare(Compare {}),
+            Kind::CheckConsistency(CheckConsistency {}) => {
+                Kind::CheckConsistency(CheckConsistency {})
+            }
             Kind::RaiseLevel(_) => Kind::RaiseLevel(self.raise_level()),
-            Kind::NoteBackup(_) => Kind::NoteBackup(NoteBackup {
+            Kind::RecordBackup(_) => Kind::RecordBackup(RecordBackup {
                 backup_ms: self.now_ms,
             }),
-            Kind::ChangeAdminToken(_) => Kind::ChangeAdminToken(self.change_admin_token()),
+            Kind::RotateAdminToken(_) => Kind::RotateAdminToken(self.change_admin_token()),
         }
     }
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use roost_base::auth::ClusterSecret;
 use roost_base::types::ShardId;
-use roost_proto::accounts::{GroupPicture, Profile};
+use roost_proto::accounts::{GroupAvatar, Profile};
 use roost_proto::storage::change_media::Step;
 use roost_proto::storage::*;
 use roost_proto::v1::{Code, GroupMember, Reference};
@@ -36,15 +36,15 @@ impl Author<'_> {
         let (now, number) = (self.now_ms, self.messages - u64::from(self.rarely()));
         SendItem {
             id: format!("m{number}"),
-            chain,
+            producer_id: chain,
             position,
             kind: 1 + i32::from(self.byte() % 5),
             body: self.body(),
             sent_at_ms: self.mostly(now),
             ttl_ms: self.of(&[HOUR_MS, DAY_MS, 30 * DAY_MS]),
-            refuse: self.rare(|_| Code::TooLarge.into()),
+            rejection: self.rare(|_| Code::TooLarge.into()),
             urgent: self.rarely(),
-            about: self.rarely().then(|| Box::new(self.reference(from))),
+            relates_to: self.rarely().then(|| Box::new(self.reference(from))),
             status_of: self.rare(Self::cursor),
             last_removal: self.rarely().then(|| self.cursor()).flatten().map(Box::new),
         }
@@ -58,7 +58,7 @@ impl Author<'_> {
             } else {
                 author.to_owned()
             },
-            place: self.cursor(),
+            message_ref: self.cursor(),
         }
     }
 
@@ -79,7 +79,7 @@ impl Author<'_> {
             device,
             from: self.user(),
             up_to,
-            place: self.cursor(),
+            message_ref: self.cursor(),
             copies: self.flag(),
         }
     }
@@ -172,8 +172,8 @@ impl Author<'_> {
         }
     }
 
-    pub(super) fn see_device(&mut self) -> SeeDevice {
-        SeeDevice {
+    pub(super) fn see_device(&mut self) -> TouchDevice {
+        TouchDevice {
             user: self.person(),
             device: self.device(),
             has_left: self.flag(),
@@ -223,7 +223,7 @@ impl Author<'_> {
             user: self.person(),
             by_device: self.by_device(),
             peer: self.person(),
-            step: i32::from(self.byte() % 5),
+            action: i32::from(self.byte() % 5),
         }
     }
 
@@ -233,10 +233,10 @@ impl Author<'_> {
             by_device: self.by_device(),
             profile: self.flag().then(|| Profile {
                 name: self.name(),
-                picture: self.body(),
-                picture_type: self.name(),
-                for_contacts: self.flag(),
-                seen_ms: 0,
+                avatar: self.body(),
+                avatar_type: self.name(),
+                contacts_only: self.flag(),
+                last_seen_ms: 0,
                 is_unlisted: self.flag(),
             }),
         }
@@ -293,9 +293,9 @@ impl Author<'_> {
                 }]
             }),
             only_admins_post: self.rarely().then(|| self.flag()),
-            picture: self.rarely().then(|| GroupPicture {
-                picture: self.body(),
-                picture_type: self.name(),
+            avatar: self.rarely().then(|| GroupAvatar {
+                avatar: self.body(),
+                avatar_type: self.name(),
             }),
         }
     }
@@ -318,7 +318,7 @@ impl Author<'_> {
             0 => service_change::Change::Grant(ServiceToken {
                 name: self.name(),
                 hash: self.hash(),
-                rights: vec![i32::from(self.byte() % 5)],
+                scopes: vec![i32::from(self.byte() % 5)],
             }),
             1 => service_change::Change::Revoke(self.name()),
             _ => service_change::Change::Webhook(Webhook {
@@ -351,8 +351,8 @@ impl Author<'_> {
             id: self.name(),
             step: Some(match self.of(&MEDIA_STEPS) {
                 Step::Begin(_) => Step::Begin(self.media()),
-                Step::Whole(_) => Step::Whole(self.hash()),
-                Step::Forget(_) => Step::Forget(true),
+                Step::Complete(_) => Step::Complete(self.hash()),
+                Step::Delete(_) => Step::Delete(true),
                 Step::Share(_) => Step::Share(self.user()),
                 Step::Release(_) => Step::Release(self.device_name()),
                 Step::Move(_) => Step::Move(true),
@@ -370,13 +370,13 @@ impl Author<'_> {
             } else {
                 String::new()
             },
-            is_whole: false,
+            is_complete: false,
             expires_ms: 0,
             ttl_ms: self.of(&[HOUR_MS, DAY_MS]),
             released: Vec::new(),
             is_in_bucket: false,
             sent_in: Bytes::new(),
-            sent_at: 0,
+            sent_seq: 0,
         }
     }
 }

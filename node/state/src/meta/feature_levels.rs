@@ -1,19 +1,19 @@
 //! The active feature level: the cluster uses the formats of this level, whatever newer ones its programs know.
 
 use roost_base::versions;
-use roost_proto::storage::{ClusterState, NodeRecord, Outcome, RaiseLevel, Standing};
+use roost_proto::storage::{ClusterState, NodeRecord, NodeState, Outcome, RaiseLevel};
 use roost_proto::v1::Code;
 
-use crate::shard::{done, refused};
+use crate::shard::{done, rejected};
 
 /// How long all nodes must have understood a higher level before it becomes active by itself. Until then they can go back.
 pub const RAISE_AFTER_MS: u64 = 24 * 3_600_000;
 
-/// Refuses a node whose program does not understand the active level.
+/// Rejects a node whose program does not understand the active level.
 pub(super) fn check(cluster: &ClusterState, node: &NodeRecord) -> Result<(), Outcome> {
     let (min, max) = (node.feature_level_min, node.feature_level);
     let checked = versions::check_active(cluster.active_level, min, max);
-    checked.map_err(|why| refused(Code::Forbidden, &why))
+    checked.map_err(|why| rejected(Code::Forbidden, &why))
 }
 
 /// Raises the active level, at once or after [`RAISE_AFTER_MS`]. `now_ms` is shard time.
@@ -28,7 +28,7 @@ pub(super) fn raise(cluster: &mut ClusterState, raise: &RaiseLevel, now_ms: u64)
             "not all nodes understand feature level {level}: upgrade {names}, or remove a node that never returns with `roost node \
              remove --lost`"
         );
-        return refused(Code::Forbidden, &why);
+        return rejected(Code::Forbidden, &why);
     }
     if raise.waits && cluster.upgraded_ms == 0 {
         cluster.upgraded_ms = now_ms;
@@ -52,7 +52,7 @@ pub(super) fn note_records(cluster: &mut ClusterState) {
 /// The names of the nodes that do not understand a level. Silent nodes count, because they may return; lost ones never do.
 fn behind(cluster: &ClusterState, level: u32) -> Vec<&str> {
     let members = cluster.nodes.iter();
-    let live = members.filter(|member| member.standing() != Standing::Lost);
+    let live = members.filter(|member| member.state() != NodeState::Lost);
     let records = live.filter_map(|member| member.record.as_ref());
     let behind = records.filter(|node| node.feature_level < level);
     behind.map(|node| node.name.as_str()).collect()
@@ -61,7 +61,7 @@ fn behind(cluster: &ClusterState, level: u32) -> Vec<&str> {
 #[cfg(test)]
 mod tests {
     use roost_proto::storage::command::Command as Kind;
-    use roost_proto::storage::{Command, SetStanding, UpdateNode, outcome};
+    use roost_proto::storage::{Command, SetNodeState, UpdateNode, outcome};
 
     use super::*;
     use crate::testing::{NOON_MS, node};
@@ -87,13 +87,13 @@ mod tests {
         }
     }
 
-    /// The refusal of a command, if there is one.
+    /// The rejection of a command, if there is one.
     fn apply(cluster: &mut ClusterState, kind: Kind, now_ms: u64) -> Option<String> {
         let command = Command {
             command: Some(kind),
         };
         match super::super::dispatch(cluster, &command, now_ms).outcome {
-            Some(outcome::Outcome::Refused(error)) => Some(error.message),
+            Some(outcome::Outcome::Rejected(error)) => Some(error.message),
             _ => None,
         }
     }
@@ -111,25 +111,25 @@ mod tests {
     fn the_level_rises_only_when_all_nodes_understand_it_and_then_none_goes_back() {
         let mut cluster = cluster();
         assert_eq!(cluster.active_level, 1);
-        let refusal = apply(&mut cluster, raise(false), NOON_MS).expect("n3 is behind");
-        assert!(refusal.contains("upgrade n3,"), "{refusal}");
+        let rejection = apply(&mut cluster, raise(false), NOON_MS).expect("n3 is behind");
+        assert!(rejection.contains("upgrade n3,"), "{rejection}");
         assert_eq!(apply(&mut cluster, runs(3, 2), NOON_MS), None);
         assert_eq!(cluster.active_level, 1);
         assert_eq!(apply(&mut cluster, raise(false), NOON_MS), None);
         assert_eq!(cluster.active_level, 2);
         // A member, and a new node.
         for number in [3, 4] {
-            let refusal = apply(&mut cluster, runs(number, 1), NOON_MS).expect("too old");
-            assert!(refusal.contains("run the newer program"), "{refusal}");
+            let rejection = apply(&mut cluster, runs(number, 1), NOON_MS).expect("too old");
+            assert!(rejection.contains("run the newer program"), "{rejection}");
         }
     }
 
     #[test]
     fn a_lost_node_holds_nothing_up() {
         let mut cluster = cluster();
-        let lost = Kind::SetStanding(SetStanding {
+        let lost = Kind::SetNodeState(SetNodeState {
             node: node(3).to_string(),
-            standing: Standing::Lost.into(),
+            state: NodeState::Lost.into(),
             accepts_loss: false,
         });
         assert_eq!(apply(&mut cluster, lost, NOON_MS), None);

@@ -15,12 +15,12 @@ pub use feature_levels::RAISE_AFTER_MS;
 use roost_base::auth::AdminToken;
 use roost_proto::storage::command::Command as Kind;
 use roost_proto::storage::{
-    Applied, Batch, ChangeAdminToken, ClusterState, Command, Found, Outcome,
+    Applied, Batch, Bootstrap, ClusterState, Command, Outcome, RotateAdminToken,
 };
 use roost_proto::v1::Code;
 
 use crate::placement;
-use crate::shard::{AHEAD, BatchOutcome, Effects, Leap, Machine, Txn, done, level_after, refused};
+use crate::shard::{AHEAD, BatchOutcome, Effects, Leap, Machine, Txn, done, level_after, rejected};
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
@@ -42,7 +42,8 @@ impl Machine for MetaShard {
         let outcomes = outcomes
             .map(|command| dispatch(&mut cluster, command, applied.time_ms))
             .collect();
-        let compares = |command: &Command| matches!(command.command, Some(Kind::Compare(_)));
+        let compares =
+            |command: &Command| matches!(command.command, Some(Kind::CheckConsistency(_)));
         let mut effects = Effects {
             freezes: batch.commands.iter().any(compares),
             ..Effects::default()
@@ -121,14 +122,14 @@ pub fn recover(cluster: &mut ClusterState) {
 /// Applies one command to the cluster's state. `now_ms` is shard time.
 pub fn dispatch(cluster: &mut ClusterState, command: &Command, now_ms: u64) -> Outcome {
     match &command.command {
-        Some(Kind::Found(command)) => found(cluster, command),
+        Some(Kind::Bootstrap(command)) => found(cluster, command),
         // Otherwise a node that joins early would take the plan's place.
         _ if cluster.epoch == 0 => {
-            refused(Code::Unavailable, "the cluster's plan is not recorded yet")
+            rejected(Code::Unavailable, "the cluster's plan is not recorded yet")
         }
         Some(Kind::JoinNode(command)) => nodes::join(cluster, command),
         Some(Kind::UpdateNode(command)) => nodes::update(cluster, command),
-        Some(Kind::SetStanding(command)) => nodes::set_standing(cluster, command),
+        Some(Kind::SetNodeState(command)) => nodes::set_standing(cluster, command),
         Some(Kind::RetireNode(command)) => nodes::retire(cluster, command),
         Some(Kind::StartMove(command)) => moves::start(cluster, command),
         Some(Kind::CancelMove(command)) => moves::cancel(cluster, command),
@@ -137,10 +138,10 @@ pub fn dispatch(cluster: &mut ClusterState, command: &Command, now_ms: u64) -> O
         Some(Kind::RecoverShard(command)) => moves::recover(cluster, command, now_ms),
         Some(Kind::PauseMoves(command)) => moves::pause(cluster, command),
         Some(Kind::RaiseLevel(command)) => feature_levels::raise(cluster, command, now_ms),
-        Some(Kind::NoteBackup(command)) => note_backup(cluster, command.backup_ms),
-        Some(Kind::ChangeAdminToken(command)) => change_admin_token(cluster, command),
-        Some(Kind::Compare(_)) => done(false),
-        _ => refused(Code::Internal, "a command for a user shard"),
+        Some(Kind::RecordBackup(command)) => note_backup(cluster, command.backup_ms),
+        Some(Kind::RotateAdminToken(command)) => change_admin_token(cluster, command),
+        Some(Kind::CheckConsistency(_)) => done(false),
+        _ => rejected(Code::Internal, "a command for a user shard"),
     }
 }
 
@@ -153,9 +154,9 @@ fn note_backup(cluster: &mut ClusterState, backup_ms: u64) -> Outcome {
 }
 
 /// If another command came first, the old token has ended, too.
-fn change_admin_token(cluster: &mut ClusterState, change: &ChangeAdminToken) -> Outcome {
+fn change_admin_token(cluster: &mut ClusterState, change: &RotateAdminToken) -> Outcome {
     let Ok(token) = AdminToken::parse(&change.token) else {
-        return refused(Code::Invalid, "the command has no valid token");
+        return rejected(Code::Invalid, "the command has no valid token");
     };
     if cluster.admin_token_hash == change.old_hash && cluster.admin_token != change.token {
         set_admin_token(cluster, &token);
@@ -169,10 +170,10 @@ fn set_admin_token(cluster: &mut ClusterState, token: &AdminToken) {
     cluster.admin_token = token.reveal();
 }
 
-/// Stores the first plan. A later plan changes nothing, and is refused if it is for another cluster.
-fn found(cluster: &mut ClusterState, found: &Found) -> Outcome {
+/// Stores the first plan. A later plan changes nothing, and is rejected if it is for another cluster.
+fn found(cluster: &mut ClusterState, found: &Bootstrap) -> Outcome {
     let Some(plan) = &found.plan else {
-        return refused(Code::Invalid, "the command has no plan");
+        return rejected(Code::Invalid, "the command has no plan");
     };
     if cluster.epoch == 0 {
         *cluster = ClusterState {
@@ -184,6 +185,6 @@ fn found(cluster: &mut ClusterState, found: &Found) -> Outcome {
     if cluster.cluster_id == plan.cluster_id {
         done(false)
     } else {
-        refused(Code::AlreadyExists, "another cluster was founded here")
+        rejected(Code::AlreadyExists, "another cluster was founded here")
     }
 }

@@ -4,21 +4,21 @@
 
 use roost_base::types::ReplicaId;
 use roost_proto::storage::{
-    CancelMove, ClusterState, FinishMove, Move, MoveOutcome, Outcome, PauseMoves, PreferLeader,
-    RecoverShard, Recovery, ReplicaPlacement, Standing, StartMove, outcome,
+    CancelMove, ClusterState, FinishMove, Move, MoveOutcome, NodeState, Outcome, PauseMoves,
+    PreferLeader, RecoverShard, Recovery, ReplicaPlacement, StartMove, outcome,
 };
 use roost_proto::v1::Code;
 
 use super::queries::{member, put};
 use crate::placement::voters;
-use crate::shard::{done, refused};
+use crate::shard::{done, rejected};
 
 pub(super) fn start(cluster: &mut ClusterState, start: &StartMove) -> Outcome {
     if let Some(at) = position(cluster, start.shard) {
         return again(cluster, at, start);
     }
     if let Err((code, reason)) = check(cluster, start) {
-        return refused(code, reason);
+        return rejected(code, reason);
     }
     let to = draw(cluster);
     cluster.moves.push(Move {
@@ -28,7 +28,7 @@ pub(super) fn start(cluster: &mut ClusterState, start: &StartMove) -> Outcome {
         node: start.node.clone(),
         reason: start.reason.clone(),
         store: start.store,
-        withdrawn: false,
+        cancelled: false,
     });
     ordered(to)
 }
@@ -43,7 +43,7 @@ fn again(cluster: &mut ClusterState, at: usize, start: &StartMove) -> Outcome {
         .any(|known| known.replica == start.from);
     let gives_way = !votes && placed.iter().any(|known| known.replica == start.from);
     let known = &mut cluster.moves[at];
-    let is_same = known.node == start.node && !known.withdrawn;
+    let is_same = known.node == start.node && !known.cancelled;
     match (is_same, start.from) {
         (true, from) if from == known.from => ordered(known.to),
         (true, from) if from == known.to => {
@@ -58,7 +58,7 @@ fn again(cluster: &mut ClusterState, at: usize, start: &StartMove) -> Outcome {
             cluster.epoch += 1;
             ordered(to)
         }
-        _ => refused(Code::Unavailable, "the shard has another move under way"),
+        _ => rejected(Code::Unavailable, "the shard has another move under way"),
     }
 }
 
@@ -66,8 +66,8 @@ fn check(cluster: &mut ClusterState, start: &StartMove) -> Result<(), (Code, &'s
     let Some(target) = member(cluster, &start.node) else {
         return Err((Code::NotFound, "no node of this cluster has this id"));
     };
-    let standing = target.standing();
-    if standing == Standing::Lost {
+    let state = target.state();
+    if state == NodeState::Lost {
         return Err((Code::Forbidden, "the node's disk counts as lost"));
     }
     let copies_max = cluster.replication_factor as usize;
@@ -88,8 +88,8 @@ fn check(cluster: &mut ClusterState, start: &StartMove) -> Result<(), (Code, &'s
     if replicas.iter().any(|known| known.node == start.node) {
         return Err((Code::AlreadyExists, "the node has a replica of the shard"));
     }
-    match standing {
-        Standing::Serving => Ok(()),
+    match state {
+        NodeState::Serving => Ok(()),
         _ => Err((Code::Forbidden, "the node gets no new replicas")),
     }
 }
@@ -98,8 +98,8 @@ fn check(cluster: &mut ClusterState, start: &StartMove) -> Result<(), (Code, &'s
 pub(super) fn cancel(cluster: &mut ClusterState, cancel: &CancelMove) -> Outcome {
     let mut moves = cluster.moves.iter_mut();
     let known = moves.find(|known| (known.shard, known.to) == (cancel.shard, cancel.to));
-    if let Some(known) = known.filter(|known| !known.withdrawn) {
-        known.withdrawn = true;
+    if let Some(known) = known.filter(|known| !known.cancelled) {
+        known.cancelled = true;
         cluster.epoch += 1;
     }
     done(false)
@@ -109,7 +109,7 @@ pub(super) fn finish(cluster: &mut ClusterState, finish: &FinishMove) -> Outcome
     let at = position(cluster, finish.shard);
     let is_meant = |known: &Move| {
         let read = (finish.from, finish.to, finish.was_cancelled);
-        (known.from, known.to, known.withdrawn) == read
+        (known.from, known.to, known.cancelled) == read
     };
     // The move is finished, was never begun, is to be withdrawn since the report, or continues with another new replica. There
     // is nothing to change.
@@ -118,7 +118,7 @@ pub(super) fn finish(cluster: &mut ClusterState, finish: &FinishMove) -> Outcome
     };
     let Move { node, to, .. } = cluster.moves.remove(at);
     cluster.epoch += 1;
-    if finish.withdrawn {
+    if finish.cancelled {
         return done(false);
     }
     let new = ReplicaPlacement { replica: to, node };
@@ -143,7 +143,7 @@ pub(super) fn prefer_leader(cluster: &mut ClusterState, prefer: &PreferLeader) -
             cluster.epoch += 1;
             done(false)
         }
-        None => refused(Code::NotFound, "the shard has no such replica that votes"),
+        None => rejected(Code::NotFound, "the shard has no such replica that votes"),
     }
 }
 
@@ -152,7 +152,7 @@ pub(super) fn prefer_leader(cluster: &mut ClusterState, prefer: &PreferLeader) -
 pub(super) fn recover(cluster: &mut ClusterState, recover: &RecoverShard, now_ms: u64) -> Outcome {
     let mut shards = cluster.placement.iter();
     let Some(before) = shards.find(|known| known.shard == recover.shard) else {
-        return refused(Code::NotFound, "the cluster has no such shard");
+        return rejected(Code::NotFound, "the cluster has no such shard");
     };
     let placed = before.replicas.iter().map(|known| known.replica);
     let moves = cluster.moves.iter();
@@ -168,12 +168,12 @@ pub(super) fn recover(cluster: &mut ClusterState, recover: &RecoverShard, now_ms
         return if told.any(|known| used.contains(&known.replica)) {
             done(false)
         } else {
-            refused(Code::NotFound, "the shard has no such replica")
+            rejected(Code::NotFound, "the shard has no such replica")
         };
     }
     let mut told = recover.replicas.iter();
     if recover.replicas.is_empty() || !told.all(|new| member(cluster, &new.node).is_some()) {
-        return refused(Code::Unavailable, "a node of the shard is not known yet");
+        return rejected(Code::Unavailable, "a node of the shard is not known yet");
     }
     if let Some(successor) = successor {
         let node = member(cluster, &successor.node).and_then(|member| member.record.clone());

@@ -2,14 +2,14 @@
 
 use roost_base::types::NodeId;
 use roost_proto::storage::{
-    ClusterState, JoinNode, Member, NodeRecord, Outcome, RetireNode, SetStanding, Standing,
+    ClusterState, JoinNode, Member, NodeRecord, NodeState, Outcome, RetireNode, SetNodeState,
     UpdateNode,
 };
 use roost_proto::v1::Code;
 
 use super::feature_levels;
 use super::queries::{is_lost, left_without_majority, member};
-use crate::shard::{done, refused};
+use crate::shard::{done, rejected};
 
 /// What every command hears that would use a lost disk again.
 const LOST: &str = "this node's disk counts as lost, and is never used again";
@@ -17,32 +17,32 @@ const LOST: &str = "this node's disk counts as lost, and is never used again";
 /// Adds a node. A node that has joined before only updates its record.
 pub(super) fn join(cluster: &mut ClusterState, join: &JoinNode) -> Outcome {
     let Some(node) = &join.node else {
-        return refused(Code::Invalid, "the command has no node");
+        return rejected(Code::Invalid, "the command has no node");
     };
     if NodeId::parse(&node.id).is_err() {
-        return refused(Code::Invalid, "the node has no valid id");
+        return rejected(Code::Invalid, "the node has no valid id");
     }
     if cluster.retired.contains(&node.id) {
-        return refused(
+        return rejected(
             Code::Forbidden,
             "this node has left the cluster, and its id is never admitted again",
         );
     }
     if is_lost(cluster, &node.id) {
-        return refused(Code::Forbidden, LOST);
+        return rejected(Code::Forbidden, LOST);
     }
     if let Some(taken) = taken(cluster, node) {
-        return refused(Code::AlreadyExists, taken);
+        return rejected(Code::AlreadyExists, taken);
     }
     if member(cluster, &node.id).is_some() {
         return put_record(cluster, node);
     }
-    if let Err(refused) = feature_levels::check(cluster, node) {
-        return refused;
+    if let Err(rejected) = feature_levels::check(cluster, node) {
+        return rejected;
     }
     cluster.nodes.push(Member {
         record: Some(node.clone()),
-        standing: Standing::Serving.into(),
+        state: NodeState::Serving.into(),
     });
     feature_levels::note_records(cluster);
     cluster.epoch += 1;
@@ -52,7 +52,7 @@ pub(super) fn join(cluster: &mut ClusterState, join: &JoinNode) -> Outcome {
 /// What the node would share with another node that is not lost.
 fn taken(cluster: &ClusterState, node: &NodeRecord) -> Option<&'static str> {
     let members = cluster.nodes.iter();
-    let live = members.filter(|other| other.standing() != Standing::Lost);
+    let live = members.filter(|other| other.state() != NodeState::Lost);
     let records = live.filter_map(|other| other.record.as_ref());
     let others: Vec<_> = records.filter(|other| other.id != node.id).collect();
     if others.iter().any(|other| other.name == node.name) {
@@ -74,8 +74,8 @@ pub(super) fn update(cluster: &mut ClusterState, update: &UpdateNode) -> Outcome
 }
 
 fn put_record(cluster: &mut ClusterState, node: &NodeRecord) -> Outcome {
-    if let Err(refused) = feature_levels::check(cluster, node) {
-        return refused;
+    if let Err(rejected) = feature_levels::check(cluster, node) {
+        return rejected;
     }
     let Some(known) = member(cluster, &node.id) else {
         return unknown();
@@ -89,22 +89,22 @@ fn put_record(cluster: &mut ClusterState, node: &NodeRecord) -> Outcome {
 }
 
 /// Changes what a node is used for. *Lost* is final: the node's replicas are created again from the others, so its disk may lack
-/// messages and votes. It is refused if a shard could not do that, unless the command accepts the loss.
-pub(super) fn set_standing(cluster: &mut ClusterState, set: &SetStanding) -> Outcome {
-    let standing = set.standing();
-    if standing == Standing::Unspecified {
-        return refused(Code::Invalid, "the command has no standing");
+/// messages and votes. It is rejected if a shard could not do that, unless the command accepts the loss.
+pub(super) fn set_standing(cluster: &mut ClusterState, set: &SetNodeState) -> Outcome {
+    let state = set.state();
+    if state == NodeState::Unspecified {
+        return rejected(Code::Invalid, "the command has no standing");
     }
-    let Some(before) = member(cluster, &set.node).map(|known| known.standing()) else {
+    let Some(before) = member(cluster, &set.node).map(|known| known.state()) else {
         return unknown();
     };
-    if before == standing {
+    if before == state {
         return done(false);
     }
-    if before == Standing::Lost {
-        return refused(Code::Forbidden, LOST);
+    if before == NodeState::Lost {
+        return rejected(Code::Forbidden, LOST);
     }
-    if standing == Standing::Lost
+    if state == NodeState::Lost
         && !set.accepts_loss
         && let Some(shard) = left_without_majority(cluster, &set.node)
     {
@@ -112,10 +112,10 @@ pub(super) fn set_standing(cluster: &mut ClusterState, set: &SetStanding) -> Out
             "without this disk, shard {shard} would have no majority of its replicas, and serve nobody. Bring back this disk or \
              the others that are missing. If they are lost for good, see `roost shard recover --help`"
         );
-        return refused(Code::Forbidden, &why);
+        return rejected(Code::Forbidden, &why);
     }
     if let Some(known) = member(cluster, &set.node) {
-        known.set_standing(standing);
+        known.set_state(state);
         cluster.epoch += 1;
     }
     done(false)
@@ -127,17 +127,17 @@ pub(super) fn retire(cluster: &mut ClusterState, retire: &RetireNode) -> Outcome
     if cluster.retired.contains(id) {
         return done(false);
     }
-    match member(cluster, id).map(|known| known.standing()) {
+    match member(cluster, id).map(|known| known.state()) {
         None => return unknown(),
-        Some(Standing::Leaving | Standing::Lost) => {}
-        Some(_) => return refused(Code::Forbidden, "the node stays in the cluster"),
+        Some(NodeState::Leaving | NodeState::Lost) => {}
+        Some(_) => return rejected(Code::Forbidden, "the node stays in the cluster"),
     }
     let mut placed = cluster.placement.iter().flat_map(|shard| &shard.replicas);
     if placed.any(|replica| replica.node == *id) {
-        return refused(Code::Unavailable, "the node still holds replicas");
+        return rejected(Code::Unavailable, "the node still holds replicas");
     }
     if cluster.moves.iter().any(|known| known.node == *id) {
-        return refused(Code::Unavailable, "a replica still moves to the node");
+        return rejected(Code::Unavailable, "a replica still moves to the node");
     }
     cluster
         .nodes
@@ -148,5 +148,5 @@ pub(super) fn retire(cluster: &mut ClusterState, retire: &RetireNode) -> Outcome
 }
 
 fn unknown() -> Outcome {
-    refused(Code::NotFound, "no node of this cluster has this id")
+    rejected(Code::NotFound, "no node of this cluster has this id")
 }

@@ -1,7 +1,7 @@
 //! What several commands ask of the cluster's state.
 
 use roost_base::types::ShardId;
-use roost_proto::storage::{ClusterState, Member, ReplicaPlacement, Standing};
+use roost_proto::storage::{ClusterState, Member, NodeState, ReplicaPlacement};
 
 use crate::placement::{keeps_majority, voters};
 
@@ -13,7 +13,7 @@ pub(super) fn member<'c>(cluster: &'c mut ClusterState, id: &str) -> Option<&'c 
 /// Whether a node's disk counts as lost.
 pub(super) fn is_lost(cluster: &ClusterState, id: &str) -> bool {
     let mut lost = cluster.nodes.iter();
-    lost.any(|member| member.standing() == Standing::Lost && has_id(member, id))
+    lost.any(|member| member.state() == NodeState::Lost && has_id(member, id))
 }
 
 fn has_id(member: &Member, id: &str) -> bool {

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 use roost_base::types::{NodeId, ReplicaId};
 use roost_proto::storage::{
-    CancelMove, FinishMove, JoinNode, NodeRecord, PauseMoves, Plan, PreferLeader, RecoverShard,
-    ReplicaPlacement, RetireNode, SetStanding, Standing, StartMove, UpdateNode, outcome,
+    CancelMove, FinishMove, JoinNode, NodeRecord, NodeState, PauseMoves, Plan, PreferLeader,
+    RecoverShard, ReplicaPlacement, RetireNode, SetNodeState, StartMove, UpdateNode, outcome,
 };
 
 use super::*;
@@ -45,7 +45,7 @@ impl Meta {
     fn of(nodes: u8) -> Self {
         let meta = Self(MemoryStore::new());
         let plan = Some(founding("one", nodes));
-        meta.apply(Kind::Found(Found { plan }));
+        meta.apply(Kind::Bootstrap(Bootstrap { plan }));
         meta
     }
 
@@ -69,12 +69,12 @@ impl Meta {
         cluster.unwrap_or_else(|| panic!("{outcome:?}"))
     }
 
-    /// Applies a command that changes nothing. Returns the code if it is refused.
+    /// Applies a command that changes nothing. Returns the code if it is rejected.
     fn keep(&self, command: Kind) -> Option<Code> {
         let (outcome, cluster) = self.apply(command);
         assert_eq!(cluster, None);
         match outcome {
-            outcome::Outcome::Refused(error) => Some(error.code()),
+            outcome::Outcome::Rejected(error) => Some(error.code()),
             _ => None,
         }
     }
@@ -92,10 +92,10 @@ fn join(seed: u8) -> Kind {
     Kind::JoinNode(JoinNode { node })
 }
 
-fn set(seed: u8, standing: Standing) -> Kind {
-    Kind::SetStanding(SetStanding {
+fn set(seed: u8, state: NodeState) -> Kind {
+    Kind::SetNodeState(SetNodeState {
         node: id(seed),
-        standing: standing.into(),
+        state: state.into(),
         accepts_loss: false,
     })
 }
@@ -124,7 +124,7 @@ fn finish(from: u64, to: u64, withdrawn: bool) -> Kind {
         shard: 0,
         from,
         to,
-        withdrawn,
+        cancelled: withdrawn,
         was_cancelled: withdrawn,
     })
 }
@@ -141,7 +141,7 @@ fn on(cluster: &ClusterState, seed: u8) -> Option<u64> {
 fn the_first_plan_stands() {
     let meta = Meta(MemoryStore::new());
     let found = |cluster| {
-        Kind::Found(Found {
+        Kind::Bootstrap(Bootstrap {
             plan: Some(founding(cluster, 3)),
         })
     };
@@ -160,7 +160,7 @@ fn a_node_joins_once_under_its_own_name_and_address() {
     let cluster = meta.change(join(4));
     assert_eq!((cluster.epoch, cluster.nodes.len()), (2, 4));
     assert_eq!(cluster.nodes[3].record, Some(record(4)));
-    assert_eq!(cluster.nodes[3].standing(), Standing::Serving);
+    assert_eq!(cluster.nodes[3].state(), NodeState::Serving);
     assert_eq!(meta.keep(join(4)), None);
     let same_name = NodeRecord {
         name: "node-2".to_owned(),
@@ -183,7 +183,7 @@ fn a_node_joins_once_under_its_own_name_and_address() {
         "it has no id"
     );
     // A new node at the address of a lost one.
-    meta.change(set(2, Standing::Lost));
+    meta.change(set(2, NodeState::Lost));
     assert_eq!(meta.change(ask(&same_address)).nodes.len(), 5);
 }
 
@@ -254,18 +254,18 @@ fn leaders_tell_a_recovered_meta_shard_where_replicas_are() {
 fn a_node_is_retired_for_ever_once_it_holds_nothing() {
     let meta = Meta::of(3);
     meta.change(join(4));
-    assert_eq!(meta.keep(set(9, Standing::Leaving)), Some(Code::NotFound));
+    assert_eq!(meta.keep(set(9, NodeState::Leaving)), Some(Code::NotFound));
     assert_eq!(
-        meta.keep(set(1, Standing::Unspecified)),
+        meta.keep(set(1, NodeState::Unspecified)),
         Some(Code::Invalid)
     );
-    meta.change(set(1, Standing::Leaving));
-    assert_eq!(meta.keep(set(1, Standing::Leaving)), None);
+    meta.change(set(1, NodeState::Leaving));
+    assert_eq!(meta.keep(set(1, NodeState::Leaving)), None);
     assert_eq!(meta.keep(retire(1)), Some(Code::Unavailable), "replicas");
     assert_eq!(meta.keep(retire(4)), Some(Code::Forbidden), "it serves");
     let from = on(&meta.state(), 1).unwrap();
     meta.change(start(from, 4));
-    meta.change(set(4, Standing::Leaving));
+    meta.change(set(4, NodeState::Leaving));
     assert_eq!(meta.keep(retire(4)), Some(Code::Unavailable), "a move");
     let to = meta.state().moves[0].to;
     meta.change(cancel(to));
@@ -281,11 +281,11 @@ fn a_node_is_retired_for_ever_once_it_holds_nothing() {
 #[test]
 fn a_lost_node_stays_lost() {
     let meta = Meta::of(3);
-    meta.change(set(2, Standing::Lost));
-    for standing in [Standing::Serving, Standing::Drained, Standing::Leaving] {
-        assert_eq!(meta.keep(set(2, standing)), Some(Code::Forbidden));
+    meta.change(set(2, NodeState::Lost));
+    for state in [NodeState::Serving, NodeState::Drained, NodeState::Leaving] {
+        assert_eq!(meta.keep(set(2, state)), Some(Code::Forbidden));
     }
-    assert_eq!(meta.keep(set(2, Standing::Lost)), None);
+    assert_eq!(meta.keep(set(2, NodeState::Lost)), None);
     assert_eq!(meta.keep(join(2)), Some(Code::Forbidden));
     let from = on(&meta.state(), 2).unwrap();
     assert_eq!(meta.keep(start(from, 2)), Some(Code::Forbidden));
@@ -295,14 +295,14 @@ fn a_lost_node_stays_lost() {
 #[test]
 fn a_disk_that_a_majority_needs_is_lost_only_if_that_is_accepted() {
     let meta = Meta::of(3);
-    meta.change(set(1, Standing::Lost));
-    assert_eq!(meta.keep(set(2, Standing::Lost)), Some(Code::Forbidden));
-    let accepts = SetStanding {
+    meta.change(set(1, NodeState::Lost));
+    assert_eq!(meta.keep(set(2, NodeState::Lost)), Some(Code::Forbidden));
+    let accepts = SetNodeState {
         node: id(2),
-        standing: Standing::Lost.into(),
+        state: NodeState::Lost.into(),
         accepts_loss: true,
     };
-    meta.change(Kind::SetStanding(accepts));
+    meta.change(Kind::SetNodeState(accepts));
 }
 
 /// Of two copies only the first votes, so the second one may be lost.
@@ -312,26 +312,26 @@ fn a_copy_without_a_vote_may_be_lost() {
     meta.change(join(2));
     let to = meta.change(start(0, 2)).moves[0].to;
     meta.change(finish(0, to, false));
-    assert_eq!(meta.keep(set(1, Standing::Lost)), Some(Code::Forbidden));
-    meta.change(set(2, Standing::Lost));
+    assert_eq!(meta.keep(set(1, NodeState::Lost)), Some(Code::Forbidden));
+    meta.change(set(2, NodeState::Lost));
 }
 
 /// During a move the voters may be the old or the new ones. A replica that is replaced on its own node is damaged.
 #[test]
 fn replicas_that_move_do_not_count_for_a_majority() {
-    for (to_node, refused) in [(2, Some(Code::Forbidden)), (4, None)] {
+    for (to_node, rejected) in [(2, Some(Code::Forbidden)), (4, None)] {
         let meta = Meta::of(3);
         meta.change(join(4));
         let from = on(&meta.state(), 2).unwrap();
         let to = meta.change(start(from, to_node)).moves[0].to;
-        let (outcome, _) = meta.apply(set(3, Standing::Lost));
+        let (outcome, _) = meta.apply(set(3, NodeState::Lost));
         let outcome = match outcome {
-            outcome::Outcome::Refused(error) => Some(error.code()),
+            outcome::Outcome::Rejected(error) => Some(error.code()),
             _ => None,
         };
-        assert_eq!(outcome, refused, "to node {to_node}");
-        if refused.is_none() {
-            assert_eq!(meta.keep(set(4, Standing::Lost)), Some(Code::Forbidden));
+        assert_eq!(outcome, rejected, "to node {to_node}");
+        if rejected.is_none() {
+            assert_eq!(meta.keep(set(4, NodeState::Lost)), Some(Code::Forbidden));
         }
         meta.change(finish(from, to, false));
     }
@@ -362,7 +362,7 @@ fn a_replica_moves_to_another_node() {
 }
 
 #[test]
-fn impossible_moves_are_refused() {
+fn impossible_moves_are_rejected() {
     let meta = Meta::of(3);
     let from = on(&meta.state(), 2).unwrap();
     assert_eq!(meta.keep(start(from, 9)), Some(Code::NotFound));
@@ -373,10 +373,10 @@ fn impossible_moves_are_refused() {
         Some(Code::AlreadyExists),
         "a fourth copy"
     );
-    meta.change(set(4, Standing::Drained));
+    meta.change(set(4, NodeState::Drained));
     assert_eq!(meta.keep(start(from, 4)), Some(Code::Forbidden));
     // A damaged replica on a node that gets nothing new is still replaced there.
-    meta.change(set(2, Standing::Drained));
+    meta.change(set(2, NodeState::Drained));
     meta.change(start(from, 2));
 }
 
@@ -442,7 +442,7 @@ fn a_withdrawn_move_remains_until_the_leader_reports() {
     let from = on(&meta.state(), 2).unwrap();
     let to = meta.change(start(from, 4)).moves[0].to;
     assert_eq!(meta.keep(cancel(to + 1)), None, "another move");
-    assert!(meta.change(cancel(to)).moves[0].withdrawn);
+    assert!(meta.change(cancel(to)).moves[0].cancelled);
     assert_eq!(meta.keep(cancel(to)), None);
     assert_eq!(meta.keep(start(from, 4)), Some(Code::Unavailable));
     let cluster = meta.change(finish(from, to, true));
@@ -468,15 +468,15 @@ fn the_preferred_leader_stands_first() {
 /// Any command about up to six nodes and the first replica ids.
 fn any_command() -> impl Strategy<Value = Kind> {
     let (node, replica) = (1_u8..7, 0_u64..14);
-    let standing = prop_oneof![
-        3 => Just(Standing::Serving),
-        1 => Just(Standing::Drained),
-        1 => Just(Standing::Leaving),
-        1 => Just(Standing::Lost),
+    let state = prop_oneof![
+        3 => Just(NodeState::Serving),
+        1 => Just(NodeState::Drained),
+        1 => Just(NodeState::Leaving),
+        1 => Just(NodeState::Lost),
     ];
     prop_oneof![
         2 => node.clone().prop_map(join),
-        1 => (node.clone(), standing).prop_map(|(node, standing)| set(node, standing)),
+        1 => (node.clone(), state).prop_map(|(node, state)| set(node, state)),
         1 => node.clone().prop_map(retire),
         6 => (replica.clone(), node).prop_map(|(from, node)| start(from, node)),
         1 => replica.clone().prop_map(cancel),
@@ -501,7 +501,7 @@ proptest! {
                 prop_assert!(is_known || ordered.to >= before.next_replica);
             }
             if let Some(known) = meta.state().moves.first().filter(|_| ends) {
-                meta.apply(finish(known.from, known.to, known.withdrawn));
+                meta.apply(finish(known.from, known.to, known.cancelled));
             }
             let now = meta.state();
             prop_assert!(now.epoch >= before.epoch && now.next_replica >= before.next_replica);
@@ -589,7 +589,7 @@ fn nothing_comes_before_the_plan() {
         Some(Code::Unavailable)
     );
     let plan = Some(founding("one", 3));
-    assert_eq!(meta.change(Kind::Found(Found { plan })).shards, 2);
+    assert_eq!(meta.change(Kind::Bootstrap(Bootstrap { plan })).shards, 2);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use roost_base::types::NodeId;
-use roost_proto::storage::{ClusterState, Member, NodeRecord, Plan, Standing};
+use roost_proto::storage::{ClusterState, Member, NodeRecord, NodeState, Plan};
 
 use super::planner::{Node, place};
 
@@ -61,7 +61,7 @@ pub fn plan(
     let levels = nodes.iter().map(|node| node.feature_level);
     Ok(Plan {
         active_level: levels.min().unwrap_or_default(),
-        restorations: Vec::new(),
+        restores: Vec::new(),
         cluster_id,
         shards,
         replication_factor,
@@ -78,7 +78,7 @@ pub fn plan(
 pub fn founded(plan: &Plan) -> ClusterState {
     let member = |node: &NodeRecord| Member {
         record: Some(node.clone()),
-        standing: Standing::Serving.into(),
+        state: NodeState::Serving.into(),
     };
     ClusterState {
         cluster_id: plan.cluster_id.clone(),
@@ -96,8 +96,8 @@ pub fn founded(plan: &Plan) -> ClusterState {
         recoveries: Vec::new(),
         active_level: plan.active_level,
         upgraded_ms: 0,
-        backup_ms: plan.restorations.last().map_or(0, |last| last.backup_ms),
-        restorations: plan.restorations.clone(),
+        backup_ms: plan.restores.last().map_or(0, |last| last.backup_ms),
+        restores: plan.restores.clone(),
         admin_token: String::new(),
     }
 }

@@ -3,7 +3,7 @@
 //! This state machine is pure: the same log gives the same bytes on every replica. It uses no clock, randomness,
 //! network or tasks. The proposer writes the time and the limits into each batch.
 //!
-//! `machine` dispatches each command to a module, which works on a [`Txn`]. A command that is refused as a whole changes
+//! `machine` dispatches each command to a module, which works on a [`Txn`]. A command that is rejected as a whole changes
 //! nothing. Each command does a bounded amount of work. If work is left, the answer says `more`, a row records the rest
 //! (`Trim`, or a due `Expiry`), and the next command of the same kind continues.
 
@@ -26,7 +26,7 @@ pub use accounts::webhooks::message_id;
 pub use engine::apply_context::clients_behind_ms;
 pub(crate) use engine::apply_context::level_after;
 pub use engine::effects::{Effects, SenderFill, UserFill};
-pub(crate) use engine::rejection::{done, refused};
+pub(crate) use engine::rejection::{done, rejected};
 pub use engine::row_cache::KnownRows;
 pub use engine::state_machine::{BatchOutcome, Machine, UserShard};
 pub use engine::timers::{PIN_VALID_MS, expires_ms, is_external};

@@ -1,6 +1,6 @@
 //! The format of every value: a version byte, the payload, and a checksum over key, version and payload.
 //!
-//! The key is part of the checksum, so a value that is found under another key is refused like any other damage. The
+//! The key is part of the checksum, so a value that is found under another key is rejected like any other damage. The
 //! first byte and the last four keep their meaning in every future version, so that a value of a newer version can be
 //! told apart from a damaged value.
 
@@ -175,7 +175,7 @@ mod tests {
         }
 
         #[test]
-        fn any_flipped_bit_is_refused(key: Vec<u8>, payload: Vec<u8>, bit: prop::sample::Index) {
+        fn any_flipped_bit_is_rejected(key: Vec<u8>, payload: Vec<u8>, bit: prop::sample::Index) {
             let mut value = seal(&key, &payload).to_vec();
             let bit = bit.index(value.len() * 8);
             value[bit / 8] ^= 1 << (bit % 8);
@@ -183,13 +183,13 @@ mod tests {
         }
 
         #[test]
-        fn any_truncation_is_refused(key: Vec<u8>, payload: Vec<u8>, end: prop::sample::Index) {
+        fn any_truncation_is_rejected(key: Vec<u8>, payload: Vec<u8>, end: prop::sample::Index) {
             let value = seal(&key, &payload);
             prop_assert!(is_corrupt(open("x", &key, value.slice(..end.index(value.len())))));
         }
 
         #[test]
-        fn another_key_is_refused(key: Vec<u8>, other: Vec<u8>, payload: Vec<u8>) {
+        fn another_key_is_rejected(key: Vec<u8>, other: Vec<u8>, payload: Vec<u8>) {
             prop_assume!(key != other);
             prop_assert!(is_corrupt(open("x", &other, seal(&key, &payload))));
         }

@@ -5,7 +5,7 @@ use prost::Message as _;
 use roost_base::auth::ClusterSecret;
 use roost_base::types::{ReplicaId, ShardId};
 use roost_proto::storage::*;
-use roost_proto::v1::{Code, Cursor, Error, Kind, Receipt, SendAnswer, Status};
+use roost_proto::v1::{Code, Cursor, Error, Kind, Receipt, SendResponse, Status};
 
 use crate::shard::read::Reader;
 use crate::shard::{BatchOutcome, Effects, Leap, Machine, Txn, UserShard};
@@ -93,14 +93,14 @@ impl Shard {
         self.one(add(user, name))
     }
 
-    pub fn send(&mut self, send: Send) -> Vec<SendAnswer> {
+    pub fn send(&mut self, send: Send) -> Vec<SendResponse> {
         match self.one(command::Command::Send(send)) {
-            outcome::Outcome::Send(outcome) => outcome.answers,
+            outcome::Outcome::Send(outcome) => outcome.responses,
             other => panic!("not a send's outcome: {other:?}"),
         }
     }
 
-    /// Sends one message and gives its status, or the refusal's code.
+    /// Sends one message and gives its status, or the rejection's code.
     pub fn say(&mut self, from: &str, to: &str, item: SendItem) -> Result<Status, Code> {
         let send = Send {
             from: from.into(),
@@ -115,17 +115,17 @@ impl Shard {
     pub fn ack(&mut self, user: &str, device: u32, seq: u64) -> Result<(u64, bool), Code> {
         match self.one(ack(user, device, 1, seq)) {
             outcome::Outcome::Ack(ack) => Ok((ack.cursor.unwrap().seq, ack.more)),
-            outcome::Outcome::Refused(error) => Err(error.code()),
+            outcome::Outcome::Rejected(error) => Err(error.code()),
             other => panic!("not an ack's outcome: {other:?}"),
         }
     }
 
-    /// Applies a command that is answered with `Done` or a refusal.
+    /// Applies a command that is answered with `Done` or a rejection.
     pub fn done(&mut self, command: command::Command) -> Result<bool, Code> {
         match self.one(command) {
             outcome::Outcome::Done(done) => Ok(done.more),
-            outcome::Outcome::Refused(error) => Err(error.code()),
-            other => panic!("neither done nor refused: {other:?}"),
+            outcome::Outcome::Rejected(error) => Err(error.code()),
+            other => panic!("neither done nor rejected: {other:?}"),
         }
     }
 
@@ -274,13 +274,13 @@ pub fn limits() -> Limits {
         queue_bytes_max: 64 << 20,
         dedup_window_ms: 7 * DAY_MS,
         sender_ids_max: 100_000,
-        chains_max: 16,
+        producers_max: 16,
         devices_max: 10,
         outbox_rows_max: 100_000,
         receipt_bytes_max: 1 << 20,
         receipt_age_max_ms: 30 * DAY_MS,
         device_idle_max_ms: 30 * DAY_MS,
-        texts_per_day_max: 1000,
+        sms_per_day_max: 1000,
         media_bytes_max: 200_000,
     }
 }
@@ -289,7 +289,7 @@ pub fn limits() -> Limits {
 pub fn item(position: u64) -> SendItem {
     SendItem {
         id: format!("m{position}"),
-        chain: 1,
+        producer_id: 1,
         position,
         kind: Kind::Text.into(),
         body: Bytes::from_static(b"hello"),
@@ -366,7 +366,7 @@ pub fn read_in_group(user: &str, seq: u64, place: u64) -> command::Command {
         device: 1,
         from: GROUP.into(),
         up_to: at(seq),
-        place: at(place),
+        message_ref: at(place),
         copies: true,
     })
 }
@@ -392,10 +392,10 @@ pub fn expire(users: &[&str]) -> command::Command {
     })
 }
 
-pub fn verdict(answer: &SendAnswer) -> Result<Status, Code> {
-    match &answer.error {
+pub fn verdict(response: &SendResponse) -> Result<Status, Code> {
+    match &response.error {
         Some(error) => Err(Error::code(error)),
-        None => Ok(answer.status()),
+        None => Ok(response.status()),
     }
 }
 
@@ -414,7 +414,7 @@ pub fn owed(shard: &Shard) -> Vec<ReceiptSummary> {
     items
         .map(|(_, item)| {
             let (to, receipt) = (item.to.clone(), receipt(item));
-            let expired = receipt.exactly.iter().map(|r| (r.first, r.last)).collect();
+            let expired = receipt.ranges.iter().map(|r| (r.first, r.last)).collect();
             (to, receipt.status(), receipt.up_to_seq, expired)
         })
         .collect()
@@ -436,7 +436,7 @@ pub fn fill(shard: &mut Shard, positions: std::ops::RangeInclusive<u64>) {
         items: positions.map(item).collect(),
         ..Send::default()
     };
-    for answer in shard.send(send) {
-        assert_eq!(verdict(&answer), Ok(Status::Accepted));
+    for response in shard.send(send) {
+        assert_eq!(verdict(&response), Ok(Status::Accepted));
     }
 }

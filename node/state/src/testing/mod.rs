@@ -46,13 +46,13 @@ pub fn limits() -> Limits {
         queue_bytes_max: 1 << 20,
         dedup_window_ms: 7 * 86_400_000,
         sender_ids_max: 1_000,
-        chains_max: 16,
+        producers_max: 16,
         devices_max: 8,
         outbox_rows_max: 1_000,
         receipt_bytes_max: 1 << 20,
         receipt_age_max_ms: 30 * 86_400_000,
         device_idle_max_ms: 30 * 86_400_000,
-        texts_per_day_max: 1_000,
+        sms_per_day_max: 1_000,
         media_bytes_max: 200_000,
     }
 }
@@ -71,7 +71,7 @@ pub fn add(user: &str) -> command::Command {
 pub fn messages(to: &str, positions: std::ops::RangeInclusive<u64>) -> command::Command {
     let items = positions.map(|position| SendItem {
         id: format!("m{position}"),
-        chain: 1,
+        producer_id: 1,
         position,
         kind: Kind::Data.into(),
         body: bytes::Bytes::from_static(b"ten bytes!"),

@@ -7,7 +7,7 @@ use roost_base::types::UserId;
 use roost_messaging::accounts::Identity;
 use roost_messaging::accounts::pubsub::PROFILE;
 use roost_proto::peer::{Published, PublishedItem, ReadPublished};
-use roost_proto::v1::News;
+use roost_proto::v1::PubsubEvent;
 use roost_state::shard::TOPIC_DEFAULT;
 use uuid::Uuid;
 
@@ -59,7 +59,7 @@ pub(crate) async fn news(
     xmpp: &Xmpp,
     by: &Identity,
     of: &UserId,
-    news: News,
+    news: PubsubEvent,
     interests: &[String],
 ) -> Vec<Element> {
     if news.topic == PROFILE {

@@ -277,7 +277,7 @@ async fn set_options(
     let wanted = wanted(form, known.ok_or_else(|| no_topic(&topic))?)?;
     if profile::has_topic(&topic) {
         let profile = Profile {
-            for_contacts: wanted.access() != Access::Everybody,
+            contacts_only: wanted.access() != Access::Public,
             ..profile::own(accounts, by).await?
         };
         return accounts.set_profile(by, profile).await.map_err(failure);
@@ -302,11 +302,11 @@ async fn publish(
         _ => Uuid::new_v4().to_string(),
     });
     let payload = item.as_ref().and_then(|item| item.children().next());
-    let answer = Element::new(ns::PUBSUB, "publish").with("node", &*topic);
+    let response = Element::new(ns::PUBSUB, "publish").with("node", &*topic);
     let named = id
         .clone()
         .map(|id| Element::new(ns::PUBSUB, "item").with("id", id));
-    let answer = Element::new(ns::PUBSUB, "pubsub").holding(answer.holding_all(named));
+    let response = Element::new(ns::PUBSUB, "pubsub").holding(response.holding_all(named));
     if profile::has_topic(&topic) {
         let options = options
             .map(|form| wanted(&form, TOPIC_DEFAULT))
@@ -314,7 +314,7 @@ async fn publish(
         if let Some(payload) = payload {
             profile::publish(accounts, by, payload, &id.unwrap_or_default(), options).await?;
         }
-        return Ok(answer);
+        return Ok(response);
     }
     let options = match options {
         Some(form) => {
@@ -334,7 +334,7 @@ async fn publish(
         payload: payload.map(Element::to_xml).unwrap_or_default(),
     };
     accounts.publish(by, item, options).await.map_err(failure)?;
-    Ok(answer)
+    Ok(response)
 }
 
 /// The items of a topic that the caller may read.
@@ -366,7 +366,7 @@ async fn items(
 pub(super) async fn seen_ms(xmpp: &Xmpp, by: &Identity, address: &str) -> Result<u64, Failure> {
     let accounts = accounts(xmpp)?;
     let of = user(xmpp, address)?;
-    Ok(profile::summary(accounts, by, &of).await?.seen_ms)
+    Ok(profile::summary(accounts, by, &of).await?.last_seen_ms)
 }
 
 fn private_id(content: &Element) -> String {
@@ -393,10 +393,10 @@ async fn options_of(
     if !profile::has_topic(topic) {
         return accounts.topic_options(by, topic).await.map_err(failure);
     }
-    let access = if profile::own(accounts, by).await?.for_contacts {
+    let access = if profile::own(accounts, by).await?.contacts_only {
         Access::Contacts
     } else {
-        Access::Everybody
+        Access::Public
     };
     Ok(Some(TopicOptions {
         access: access.into(),
@@ -446,7 +446,7 @@ mod tests {
         );
         let options = wanted(&options.unwrap(), TOPIC_DEFAULT).unwrap();
         let expected = TopicOptions {
-            access: Access::Everybody.into(),
+            access: Access::Public.into(),
             items_max: ITEMS_MAX,
             is_quiet: true,
         };

@@ -17,7 +17,7 @@ pub(super) fn wanted(form: &Element, mut options: TopicOptions) -> Result<TopicO
         match name {
             ACCESS => {
                 options.access = match &*value {
-                    "open" => Access::Everybody,
+                    "open" => Access::Public,
                     "presence" => Access::Contacts,
                     "whitelist" => Access::Owner,
                     _ => {
@@ -38,7 +38,7 @@ pub(super) fn wanted(form: &Element, mut options: TopicOptions) -> Result<TopicO
 /// The form that shows the options of a topic.
 pub(super) fn form(options: TopicOptions) -> Element {
     let access = match options.access() {
-        Access::Everybody => "open",
+        Access::Public => "open",
         Access::Contacts => "presence",
         Access::Owner | Access::Unspecified => "whitelist",
     };

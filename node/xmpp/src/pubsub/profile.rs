@@ -42,33 +42,33 @@ pub(super) async fn publish(
 ) -> Result<(), Failure> {
     let mut profile = own(accounts, by).await?;
     if let Some(options) = options {
-        profile.for_contacts = options.access() != Access::Everybody;
+        profile.contacts_only = options.access() != Access::Public;
     }
     match payload.namespace() {
         NICK => profile.name = payload.text(),
         PICTURE => {
             let text: String = payload.text().split_whitespace().collect();
             let wrong = |_| ("bad-request", "the picture is no base64".to_owned());
-            profile.picture = STANDARD.decode(text).map_err(wrong)?.into();
+            profile.avatar = STANDARD.decode(text).map_err(wrong)?.into();
             // Contacts are told of the picture when the client says what it is.
-            profile.picture_type = String::new();
+            profile.avatar_type = String::new();
             let stored = accounts.store_profile(by, profile).await;
             return stored.map_err(failure);
         }
         _ => match payload.child(PICTURE_INFO, "info") {
             Some(info) => {
                 let summary = summary(accounts, by, &by.user).await?;
-                if summary.picture_id != id {
+                if summary.avatar_id != id {
                     let why = "publish the picture first";
                     return Err(("item-not-found", why.to_owned()));
                 }
                 let kind = info.attribute("type").unwrap_or("image/png");
-                profile.picture_type = kind.to_owned();
+                profile.avatar_type = kind.to_owned();
             }
             None => {
                 profile = Profile {
-                    picture: Bytes::new(),
-                    picture_type: String::new(),
+                    avatar: Bytes::new(),
+                    avatar_type: String::new(),
                     ..profile
                 }
             }
@@ -86,7 +86,7 @@ pub(super) async fn retract(
     let mut profile = own(accounts, by).await?;
     match topic {
         NICK => profile.name.clear(),
-        _ => (profile.picture, profile.picture_type) = Default::default(),
+        _ => (profile.avatar, profile.avatar_type) = Default::default(),
     }
     accounts.set_profile(by, profile).await.map_err(failure)
 }
@@ -105,8 +105,8 @@ pub(super) async fn items(
         return shown.map(|item| vec![item]).ok_or_else(|| no_topic(topic));
     }
     let profile = accounts.get_profile(by, of.as_str());
-    let picture = profile.await.map_err(failure)?.picture;
-    let id = summary.picture_id;
+    let picture = profile.await.map_err(failure)?.avatar;
+    let id = summary.avatar_id;
     if picture.is_empty() || !ids.is_empty() && !ids.contains(&id) {
         return Err(no_topic(topic));
     }
@@ -140,13 +140,13 @@ pub(super) fn shown(topic: &str, profile: &ProfileSummary) -> Option<PublishedIt
             let nick = Element::new(NICK, "nick").saying(&*profile.name);
             Some(item("current".to_owned(), &nick))
         }
-        PICTURE_INFO if !profile.picture_type.is_empty() => {
+        PICTURE_INFO if !profile.avatar_type.is_empty() => {
             let info = Element::new(PICTURE_INFO, "info")
-                .with("id", &*profile.picture_id)
-                .with("bytes", profile.picture_bytes.to_string())
-                .with("type", &*profile.picture_type);
+                .with("id", &*profile.avatar_id)
+                .with("bytes", profile.avatar_bytes.to_string())
+                .with("type", &*profile.avatar_type);
             let info = Element::new(PICTURE_INFO, "metadata").holding(info);
-            Some(item(profile.picture_id.clone(), &info))
+            Some(item(profile.avatar_id.clone(), &info))
         }
         _ => None,
     }

@@ -9,7 +9,7 @@ use roost_proto::v1::{Envelope, Reference, Relation};
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::sends::of_refusal;
+use super::sends::of_rejection;
 use super::{Outcome, Stream};
 use crate::group_messages::Room;
 use crate::messages::{Outgoing, Said};
@@ -64,7 +64,7 @@ impl Stream {
                     };
                     self.change_room(stanza, group, change);
                 }
-                Err(condition) => self.refuse(wire, stanza, condition),
+                Err(condition) => self.reject(wire, stanza, condition),
             }
             return Ok(());
         }
@@ -75,11 +75,11 @@ impl Stream {
         {
             return self.send(&member, outgoing).await;
         }
-        self.refuse(wire, stanza, "bad-request");
+        self.reject(wire, stanza, "bad-request");
         Ok(())
     }
 
-    fn refuse(&mut self, wire: &mut impl Wire, stanza: &Element, condition: &'static str) {
+    fn reject(&mut self, wire: &mut impl Wire, stanza: &Element, condition: &'static str) {
         let failed = messages::failed(stanza, &self.received.full, condition, None);
         self.say(wire, failed);
         self.handle(async { Outcome::Done });
@@ -114,11 +114,11 @@ impl Stream {
         group: &UserId,
         outgoing: Outgoing,
     ) -> Result<(), End> {
-        let (envelope, answer) = self.submit(group, outgoing).await?;
+        let (envelope, response) = self.submit(group, outgoing).await?;
         self.received.groups.send(group.as_str());
         let mut stanza = stanza.clone();
         stanza.keep(|_| false);
-        self.handle(async move { Outcome::Posted(envelope, stanza, answer.await) });
+        self.handle(async move { Outcome::Posted(envelope, stanza, response.await) });
         Ok(())
     }
 
@@ -127,18 +127,18 @@ impl Stream {
         &mut self,
         mut envelope: Envelope,
         stanza: &Element,
-        answer: &Answer,
+        response: &Answer,
     ) -> Vec<Element> {
         let (received, group) = (&mut self.received, envelope.to.clone());
-        if let Some(refusal) = &answer.error {
+        if let Some(rejection) = &response.error {
             received.groups.answer(&group, None, Instant::now());
-            let (condition, why) = (of_refusal(refusal), Some(&*refusal.message));
+            let (condition, why) = (of_rejection(rejection), Some(&*rejection.message));
             return vec![messages::failed(stanza, &received.full, condition, why)];
         }
-        let place = answer.place.unwrap_or_default();
+        let place = response.place.unwrap_or_default();
         let id = stanza.attribute("id").unwrap_or_default();
         received.names.remember(&group, &envelope, place, id);
-        envelope.place = Some(place.into());
+        envelope.message_ref = Some(place.into());
         received
             .groups
             .answer(&group, Some(envelope), Instant::now());

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use roost_base::types::UserId;
 use roost_messaging::accounts::ephemeral;
-use roost_proto::v1::{Query, signal};
+use roost_proto::v1::{XmppIq, ephemeral_event};
 
 use super::{Outcome, Stream};
 use crate::iq::{Asks, ClusterQuestion, Question};
@@ -26,13 +26,13 @@ impl Stream {
         let to = iq.attribute("to").unwrap_or_default();
         if let Some(group) = self.room(to).filter(|_| to.contains('/')) {
             let is_ping = iq.child(ns::PING, "ping").is_some();
-            let answer = if is_ping && self.is_in(&group) {
+            let response = if is_ping && self.is_in(&group) {
                 messages::answer(&iq, &self.received.full, None)
             } else {
                 messages::failed(&iq, &self.received.full, "not-acceptable", None)
             };
             if is_question {
-                self.say(wire, answer);
+                self.say(wire, response);
             }
             return self.handle(async { Outcome::Done });
         }
@@ -62,7 +62,7 @@ impl Stream {
         let asked = iq.children().next();
         let is_ping = asked.is_some_and(|asked| asked.is(ns::PING, "ping"));
         let asked = asked.and_then(|asked| iq::read(asked, kind, whom, own));
-        let answer = match asked {
+        let response = match asked {
             Some(Question::Answer(content)) => messages::answer(&iq, full, content),
             Some(Question::Carbons(on)) => {
                 self.received.has_carbons = on;
@@ -72,9 +72,9 @@ impl Stream {
             Some(Question::Cluster(asked)) => return self.ask_cluster(iq, asked),
         };
         if is_ping {
-            self.pong(wire, answer)
+            self.pong(wire, response)
         } else {
-            self.say(wire, answer)
+            self.say(wire, response)
         }
         self.handle(async { Outcome::Done });
     }
@@ -86,11 +86,11 @@ impl Stream {
         let full = self.received.full.clone();
         self.questions += 1;
         self.handle(async move {
-            let answer = match iq::answer(&xmpp, &by, asked).await {
+            let response = match iq::answer(&xmpp, &by, asked).await {
                 Ok(content) => messages::answer(&iq, &full, content),
                 Err((condition, why)) => messages::failed(&iq, &full, condition, Some(&why)),
             };
-            Outcome::OfCluster(answer)
+            Outcome::OfCluster(response)
         });
     }
 
@@ -118,10 +118,10 @@ impl Stream {
             let stanza = iq.to_xml();
             let fits = stanza.len() <= QUERY_BYTES_MAX && iq.children().all(allowlist::in_query);
             let bytes = stanza.len();
-            let query = signal::Signal::Query(Query {
+            let query = ephemeral_event::Event::Iq(XmppIq {
                 to_device: device,
                 stanza,
-                is_answer: !is_question,
+                is_response: !is_question,
             });
             let passed = match xmpp.gate.sessions() {
                 Ok(sessions) if fits && sessions.may_signal(&by, bytes) => {
@@ -159,8 +159,8 @@ impl Stream {
         self.say(wire, question.holding(about));
     }
 
-    fn take_capabilities(&mut self, answer: &Element) {
-        let about = answer.child(ns::DISCO_INFO, "query");
+    fn take_capabilities(&mut self, response: &Element) {
+        let about = response.child(ns::DISCO_INFO, "query");
         let interests = about.map(pubsub::interests).unwrap_or_default();
         let is_first = self.interests.is_empty() && !interests.is_empty();
         self.interests = interests.into();

@@ -22,7 +22,7 @@ pub(super) use resumption::Resumable;
 use roost_base::types::UserId;
 use roost_client::{
     Answer, AttachOptions, Client, Code, Credentials, Cursor, Error, Incoming, Options, Presence,
-    Refusal,
+    ServerError,
 };
 use roost_cluster::listener::Connection;
 use roost_messaging::accounts::Identity;
@@ -109,7 +109,7 @@ fn of_client(error: &Error) -> End {
     let condition = match error {
         Error::Displaced => "conflict",
         Error::Unauthenticated(_) => "not-authorized",
-        Error::Ended(Refusal { code, .. }) if *code != Code::Unavailable => "policy-violation",
+        Error::Ended(ServerError { code, .. }) if *code != Code::Unavailable => "policy-violation",
         _ => "system-shutdown",
     };
     End::error(condition, error.to_string())
@@ -258,7 +258,7 @@ impl Stream {
                     let taken = match item {
                         Ok(Item::Element(element)) => self.take(wire, element).await,
                         Ok(Item::TooLarge(stanza)) => {
-                            self.refuse_large(wire, &stanza);
+                            self.reject_large(wire, &stanza);
                             Ok(())
                         }
                         Ok(Item::End) => Err(End::Closed),
@@ -378,7 +378,7 @@ impl Stream {
     }
 
     /// Answers a stanza that is too large to be read. The client stays connected.
-    fn refuse_large(&mut self, wire: &mut impl Wire, stanza: &Element) {
+    fn reject_large(&mut self, wire: &mut impl Wire, stanza: &Element) {
         if stanza.namespace() != ns::CLIENT {
             return;
         }
@@ -420,22 +420,24 @@ impl Stream {
         wire: &mut impl Wire,
         (number, outcome): (u64, Outcome),
     ) -> Result<(), End> {
-        let answers = match outcome {
+        let responses = match outcome {
             Outcome::Sent(_, _, Err(error)) | Outcome::Posted(_, _, Err(error)) => {
                 return Err(of_client(&error));
             }
-            Outcome::Sent(envelope, message, Ok(answer)) => self.sent(&envelope, message, &answer),
-            Outcome::Posted(envelope, stanza, Ok(answer)) => {
-                self.posted(envelope, &stanza, &answer)
+            Outcome::Sent(envelope, message, Ok(response)) => {
+                self.sent(&envelope, message, &response)
+            }
+            Outcome::Posted(envelope, stanza, Ok(response)) => {
+                self.posted(envelope, &stanza, &response)
             }
             Outcome::Entered(group, newest, stanzas) => {
                 self.received.groups.enter(group.as_str(), newest);
                 stanzas
             }
             Outcome::Answer(stanzas) => stanzas,
-            Outcome::OfCluster(answer) => {
+            Outcome::OfCluster(response) => {
                 self.questions -= 1;
-                vec![answer]
+                vec![response]
             }
             Outcome::Began {
                 questions,
@@ -449,8 +451,8 @@ impl Stream {
             Outcome::Done => Vec::new(),
         };
         self.stanzas.settle(number);
-        for answer in answers {
-            self.say(wire, answer);
+        for response in responses {
+            self.say(wire, response);
         }
         Ok(())
     }
@@ -461,13 +463,13 @@ impl Stream {
     }
 
     /// Answers a ping after the entries that waited when it came. Some apps take a call that comes after the first answer for a new one.
-    fn pong(&mut self, wire: &mut impl Wire, answer: Element) {
+    fn pong(&mut self, wire: &mut impl Wire, response: Element) {
         if self.is_behind() && self.pongs.len() < PONGS_MAX {
             let until = Instant::now() + PONG_WITHIN;
             self.pongs_until.get_or_insert(until);
-            return self.pongs.push(answer);
+            return self.pongs.push(response);
         }
-        self.say(wire, answer);
+        self.say(wire, response);
     }
 
     /// Delivers what has waited for its turn.
@@ -488,8 +490,8 @@ impl Stream {
         let is_late = self.pongs_until.is_some_and(|until| until <= now);
         if is_late || !self.is_behind() {
             self.pongs_until = None;
-            for answer in std::mem::take(&mut self.pongs) {
-                self.say(wire, answer);
+            for response in std::mem::take(&mut self.pongs) {
+                self.say(wire, response);
             }
         }
         Ok(())

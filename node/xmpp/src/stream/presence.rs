@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use roost_base::types::UserId;
-use roost_client::{Presence, Signal, Subscription, signal};
+use roost_client::{EphemeralEvent, Presence, Subscription, ephemeral_event};
 use roost_state::shard::{DEVICE_NAMES, DEVICE_NOTES};
 use tokio::time::timeout;
 
@@ -119,17 +119,17 @@ impl Stream {
     }
 
     /// Takes a signal of another person, or of another device of the user.
-    pub(super) fn signal(&mut self, wire: &mut impl Wire, said: Signal) {
+    pub(super) fn signal(&mut self, wire: &mut impl Wire, said: EphemeralEvent) {
         let from = self.xmpp.address(&said.from);
         let device = self.xmpp.device_address(&said.from, said.device);
         let full = &*self.received.full;
-        let stanza = match said.signal {
-            Some(signal::Signal::Presence(presence)) => {
+        let stanza = match said.event {
+            Some(ephemeral_event::Event::Presence(presence)) => {
                 let stanza = inbox::shown(&presence, &device, full);
                 return self.show_other(wire, stanza);
             }
             // While the client is inactive, presences wait, and typing is left out.
-            Some(signal::Signal::Typing(typing)) => self.held.is_none().then(|| {
+            Some(ephemeral_event::Event::Typing(typing)) => self.held.is_none().then(|| {
                 let state = if typing { "composing" } else { "paused" };
                 Element::new(ns::CLIENT, "message")
                     .with("type", "chat")
@@ -137,10 +137,10 @@ impl Stream {
                     .with("to", full)
                     .holding(Element::new(ns::CHAT_STATES, state))
             }),
-            Some(signal::Signal::Query(query)) => {
+            Some(ephemeral_event::Event::Iq(query)) => {
                 inbox::query(&query.stanza, &device, full, self.xmpp.stanza_bytes_max())
             }
-            Some(signal::Signal::News(news)) => {
+            Some(ephemeral_event::Event::Pubsub(news)) => {
                 if let Ok(of) = UserId::parse(&said.from) {
                     self.read_news(of, news);
                 }
@@ -177,7 +177,7 @@ impl Stream {
     }
 
     /// Reads what somebody has just published, if the client wants to hear of it.
-    fn read_news(&mut self, of: UserId, news: roost_proto::v1::News) {
+    fn read_news(&mut self, of: UserId, news: roost_proto::v1::PubsubEvent) {
         let is_profile = news.topic == roost_messaging::accounts::pubsub::PROFILE;
         let is_wanted = is_profile || self.interests.contains(&news.topic);
         if !is_wanted || self.interests.is_empty() || self.news.len() >= NEWS_MAX {
@@ -202,7 +202,10 @@ impl Stream {
                 Ok(accounts) => accounts.list_contacts(&by).await.unwrap_or_default(),
                 Err(_) => return Vec::new(),
             };
-            let seen = contacts.contacts.into_iter().filter(|contact| contact.sees);
+            let seen = contacts
+                .contacts
+                .into_iter()
+                .filter(|contact| contact.is_subscribed);
             let people = seen.map(|contact| contact.user);
             std::iter::once(by.user.to_string()).chain(people).collect()
         };

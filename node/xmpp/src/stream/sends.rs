@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::join;
 use roost_base::types::UserId;
-use roost_client::{Answer, Code, Refusal, SendHandle, SendOptions, Status};
+use roost_client::{Answer, Code, SendHandle, SendOptions, ServerError, Status};
 use roost_proto::v1::Envelope;
 use roost_state::shard::{DEVICE_NAMES, DEVICE_NOTES};
 
@@ -31,7 +31,7 @@ impl Stream {
             Some(to) => self.xmpp.user(to),
             None => Ok(self.identity.user.clone()),
         };
-        let refused = match (to, stanza.attribute("type")) {
+        let rejected = match (to, stanza.attribute("type")) {
             (_, Some("error")) => None,
             (Err(condition), _) => Some(condition),
             (Ok(group), kind) if UserId::is_group(group.as_str()) => {
@@ -56,7 +56,7 @@ impl Stream {
                 Said::Nothing => None,
             },
         };
-        if let Some(condition) = refused {
+        if let Some(condition) = rejected {
             let failed = messages::failed(stanza, &self.received.full, condition, None);
             self.say(wire, failed);
         }
@@ -96,8 +96,8 @@ impl Stream {
             wants_receipt: outgoing.wants_receipt,
             wants_marker: outgoing.wants_marker,
         };
-        let (envelope, answer) = self.submit(to, outgoing).await?;
-        self.handle(async move { Outcome::Sent(envelope, message, answer.await) });
+        let (envelope, response) = self.submit(to, outgoing).await?;
+        self.handle(async move { Outcome::Sent(envelope, message, response.await) });
         Ok(())
     }
 
@@ -122,15 +122,15 @@ impl Stream {
             body: outgoing.body.into(),
             sent_at_ms: (self.xmpp.gate.context.wall)(),
             to: to.to_string(),
-            about: outgoing.about.map(Box::new),
+            relates_to: outgoing.about.map(Box::new),
             ..Envelope::default()
         };
         // Does not wait for long: as many messages may be unanswered as stanzas.
         let sending = self
             .client
             .send(to.as_str(), envelope.body.clone(), options);
-        let answer = sending.await.map_err(|error| of_client(&error))?;
-        Ok((envelope, answer))
+        let response = sending.await.map_err(|error| of_client(&error))?;
+        Ok((envelope, response))
     }
 
     /// Takes the cluster's answer to a message to a user, and returns what the client gets.
@@ -138,14 +138,14 @@ impl Stream {
         &mut self,
         envelope: &Envelope,
         message: Message,
-        answer: &Answer,
+        response: &Answer,
     ) -> Vec<Element> {
-        if let Some(refusal) = &answer.error {
-            return vec![self.failed(&message, of_refusal(refusal), &refusal.message)];
+        if let Some(rejection) = &response.error {
+            return vec![self.failed(&message, of_rejection(rejection), &rejection.message)];
         }
-        let (names, place) = (&mut self.received.names, answer.place.unwrap_or_default());
+        let (names, place) = (&mut self.received.names, response.place.unwrap_or_default());
         names.remember(&message.to, envelope, place, &message.stanza_id);
-        self.ticks.follow(message, answer, false);
+        self.ticks.follow(message, response, false);
         Vec::new()
     }
 
@@ -160,10 +160,10 @@ impl Stream {
         let Tick {
             message,
             awaited,
-            answer,
+            answer: response,
             open,
         } = tick;
-        if answer.status == Status::Expired {
+        if response.status == Status::Expired {
             let why = "the message has expired before it was delivered";
             let failed = self.failed(&message, "remote-server-timeout", why);
             return self.say(wire, failed);
@@ -178,9 +178,9 @@ impl Stream {
         if awaited == Status::Delivered && message.wants_receipt {
             tell((ns::RECEIPTS, "received"));
         }
-        match answer.status {
+        match response.status {
             Status::Read if message.wants_marker => tell((ns::MARKERS, "displayed")),
-            Status::Delivered => self.ticks.follow(message, &answer, true),
+            Status::Delivered => self.ticks.follow(message, &response, true),
             _ => {}
         }
         if self.unacked.is_enabled() && self.unacked.last() > before {
@@ -213,9 +213,9 @@ impl Stream {
     }
 }
 
-/// The condition for the sender of a refused message (RFC 6120, section 8.3.3).
-pub(super) fn of_refusal(refusal: &Refusal) -> &'static str {
-    match refusal.code {
+/// The condition for the sender of a rejected message (RFC 6120, section 8.3.3).
+pub(super) fn of_rejection(rejection: &ServerError) -> &'static str {
+    match rejection.code {
         Code::NotFound => "item-not-found",
         Code::Forbidden => "forbidden",
         Code::QueueFull | Code::SenderQuota => "resource-constraint",

@@ -99,8 +99,8 @@ impl RaftNetwork<TypeConfig> for ReplicaLink {
         option: RPCOption,
     ) -> Result<AppendResponse, NetError> {
         let deadline = option.hard_ttl();
-        let answer = self.appends.send(&rpc, deadline).await;
-        answer.map_err(|error| self.error(RPCTypes::AppendEntries, deadline, &error))
+        let response = self.appends.send(&rpc, deadline).await;
+        response.map_err(|error| self.error(RPCTypes::AppendEntries, deadline, &error))
     }
 
     /// The other replica syncs its vote before it answers. openraft's own limit is too short for that, and is corrected here.
@@ -112,8 +112,8 @@ impl RaftNetwork<TypeConfig> for ReplicaLink {
         let limit = self.remote.timing.vote_max();
         limit_next_call(limit);
         async move {
-            let answer = self.remote.vote(&rpc, limit).await;
-            answer.map_err(|error| self.error(RPCTypes::Vote, limit, &error))
+            let response = self.remote.vote(&rpc, limit).await;
+            response.map_err(|error| self.error(RPCTypes::Vote, limit, &error))
         }
     }
 

@@ -111,7 +111,7 @@ impl States {
         self.while_open(|store| store.write(batch))
     }
 
-    /// Refuses all later writes.
+    /// Rejects all later writes.
     pub(crate) fn close(&self) {
         *self.open.lock() = false;
         self.take_compared();

@@ -120,15 +120,17 @@ impl Candidate {
         };
         let me = self.remotes.me;
         let mut granted = BTreeSet::from([me]);
-        let mut answers: FuturesUnordered<_> = others(&members, me)
+        let mut responses: FuturesUnordered<_> = others(&members, me)
             .into_iter()
             .map(|(id, node)| {
                 let (other, request) = (self.remotes.get(id, node), &request);
                 async move {
-                    let answer = other
+                    let response = other
                         .pre_vote(request, self.local.timing.election_min)
                         .await;
-                    answer.is_ok_and(|answer| answer.vote_granted).then_some(id)
+                    response
+                        .is_ok_and(|response| response.vote_granted)
+                        .then_some(id)
                 }
             })
             .collect();
@@ -136,7 +138,7 @@ impl Candidate {
             if is_majority(members.membership(), |id| granted.contains(&id)) {
                 return true;
             }
-            match answers.next().await {
+            match responses.next().await {
                 Some(grant) => granted.extend(grant),
                 None => return false,
             }

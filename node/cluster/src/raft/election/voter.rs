@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use roost_proto::peer::Failure;
 
-use super::super::error::{refused, stopped};
+use super::super::error::{rejected, stopped};
 use super::super::replication::Local;
 use super::super::types::codec::{decode_message, encode_message};
 use super::super::types::{ServerState, VoteRequest, VoteResponse};
@@ -13,7 +13,7 @@ pub(crate) struct Voter(pub Local);
 
 impl Voter {
     pub(crate) async fn vote(&self, bytes: Bytes) -> Result<Bytes, Failure> {
-        let request: VoteRequest = decode_message("vote", bytes).map_err(refused)?;
+        let request: VoteRequest = decode_message("vote", bytes).map_err(rejected)?;
         let response = self.0.raft.vote(request).await.map_err(stopped)?;
         if response.vote_granted {
             self.0.contact.note_leader();
@@ -26,7 +26,7 @@ impl Voter {
     /// least as new as the log here, and if the disk could sync a vote in time. This changes nothing here. It does not ask
     /// openraft's core, which may be waiting for a disk.
     pub(crate) fn pre_vote(&self, bytes: Bytes) -> Result<Bytes, Failure> {
-        let request: VoteRequest = decode_message("pre-vote request", bytes).map_err(refused)?;
+        let request: VoteRequest = decode_message("pre-vote request", bytes).map_err(rejected)?;
         let metrics = self.0.raft.metrics();
         let metrics = metrics.borrow();
         if metrics.running_state.is_err() {

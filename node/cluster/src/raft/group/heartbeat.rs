@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use roost_base::types::{NodeId, ReplicaId};
-use roost_proto::peer::{Heartbeat, Heartbeats, HeartbeatsAnswer, Request, request, response};
+use roost_proto::peer::{Heartbeat, Heartbeats, HeartbeatsResponse, Request, request, response};
 
 use super::{RaftGroup, Role};
 use crate::peer::{Lane, Peers};
@@ -93,13 +93,14 @@ async fn tell(peers: Arc<dyn Peers>, node: NodeId, told: Told) {
             heartbeats: heartbeats.clone(),
         })),
     };
-    let answer = peers
+    let response = peers
         .call(node, Lane::Control, within.unwrap_or_default(), request)
         .await;
-    let Some(response::Response::Heartbeats(answer)) = answer.ok().and_then(|a| a.response) else {
+    let Some(response::Response::Heartbeats(response)) = response.ok().and_then(|a| a.response)
+    else {
         return;
     };
-    let lacking: BTreeSet<u64> = answer.lacking.into_iter().collect();
+    let lacking: BTreeSet<u64> = response.needs_append.into_iter().collect();
     for (group, heartbeat) in groups.into_iter().zip(heartbeats) {
         if lacking.contains(&heartbeat.replica) {
             group.speak().await
@@ -113,7 +114,7 @@ async fn tell(peers: Arc<dyn Peers>, node: NodeId, told: Told) {
 pub fn hear(
     groups: impl IntoIterator<Item = Arc<RaftGroup>>,
     heartbeats: &Heartbeats,
-) -> HeartbeatsAnswer {
+) -> HeartbeatsResponse {
     let groups = groups.into_iter().map(|group| (group.replica().0, group));
     let groups: BTreeMap<u64, Arc<RaftGroup>> = groups.collect();
     let heartbeats = heartbeats.heartbeats.iter();
@@ -121,7 +122,7 @@ pub fn hear(
         let group = groups.get(&heartbeat.replica);
         !group.is_some_and(|group| group.follower.hear(heartbeat))
     });
-    HeartbeatsAnswer {
-        lacking: lacking.map(|heartbeat| heartbeat.replica).collect(),
+    HeartbeatsResponse {
+        needs_append: lacking.map(|heartbeat| heartbeat.replica).collect(),
     }
 }

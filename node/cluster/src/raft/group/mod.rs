@@ -213,20 +213,20 @@ impl RaftGroup {
     /// [`ProposeError`].
     pub async fn propose(&self, batch: Bytes) -> Result<Vec<Outcome>, ProposeError> {
         let over = self.leadership_ends();
-        let answer = self.raft.client_write_ff(BatchBytes(batch)).await;
-        let answer = answer.map_err(|_| ProposeError::Stopped)?;
-        let answer = tokio::select! {
+        let response = self.raft.client_write_ff(BatchBytes(batch)).await;
+        let response = response.map_err(|_| ProposeError::Stopped)?;
+        let response = tokio::select! {
             biased;
-            answer = answer => answer,
+            response = response => response,
             // openraft never answers a proposal if an installed snapshot has replaced its log entry.
             () = over => return Err(ProposeError::Unknown),
         };
-        match answer {
+        match response {
             Ok(Ok(written)) => Ok(written.data.0),
             Ok(Err(ClientWriteError::ForwardToLeader(to))) => Err(ProposeError::NotLeader {
                 hint: to.leader_node,
             }),
-            // openraft refuses only changes of members with this error.
+            // openraft rejects only changes of members with this error.
             Ok(Err(ClientWriteError::ChangeMembershipError(_))) | Err(_) => {
                 Err(ProposeError::Unknown)
             }
@@ -384,7 +384,7 @@ impl RaftGroup {
         self.snapshots.receiving()
     }
 
-    /// Answers a request of another replica. A request for a different replica id is refused: a message for a removed replica
+    /// Answers a request of another replica. A request for a different replica id is rejected: a message for a removed replica
     /// must never reach its replacement.
     ///
     /// # Errors

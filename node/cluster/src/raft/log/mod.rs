@@ -71,7 +71,7 @@ struct Log {
 }
 
 impl LogStore {
-    /// Reads the entries after `applied`, the last entry in the state; refuses a damaged log; and makes the whole log durable.
+    /// Reads the entries after `applied`, the last entry in the state; rejects a damaged log; and makes the whole log durable.
     pub(super) async fn open(
         replica: ReplicaId,
         store: Arc<dyn Store>,

@@ -9,7 +9,7 @@ use super::super::types::{LogId, Vote};
 use super::cache::Cache;
 use super::{Log, corrupt, gap, open_entry};
 
-/// Refuses a log that is damaged or has gaps, or that does not contain `applied`, the last entry in the state.
+/// Rejects a log that is damaged or has gaps, or that does not contain `applied`, the last entry in the state.
 pub(super) fn recover(
     replica: ReplicaId,
     store: &dyn Store,

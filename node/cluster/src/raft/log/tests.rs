@@ -171,7 +171,7 @@ async fn damage_in_an_append_is_said_with_the_next_one() {
 }
 
 #[tokio::test]
-async fn a_damaged_entry_is_refused_at_open_and_when_read() {
+async fn a_damaged_entry_is_rejected_at_open_and_when_read() {
     let (disk, log) = ten().await;
     disk.flip_bit(Column::Log, &key(5));
     assert!(is_corrupt(&log.0.scan(0, 10, usize::MAX)));
@@ -179,7 +179,7 @@ async fn a_damaged_entry_is_refused_at_open_and_when_read() {
 }
 
 #[tokio::test]
-async fn a_gap_is_refused_at_open_and_when_read() {
+async fn a_gap_is_rejected_at_open_and_when_read() {
     let (disk, log) = ten().await;
     let mut batch = Batch::default();
     batch.delete(Column::Log, key(5));
@@ -228,7 +228,7 @@ async fn only_what_is_not_applied_is_read_at_open() {
 
 /// Missing entries at the start of the log are a gap too, unless the purge marker covers them.
 #[tokio::test]
-async fn a_missing_beginning_is_refused() {
+async fn a_missing_beginning_is_rejected() {
     let (disk, _) = ten().await;
     let mut batch = Batch::default();
     batch.delete(Column::Log, key(0));
@@ -237,7 +237,7 @@ async fn a_missing_beginning_is_refused() {
 }
 
 #[tokio::test]
-async fn an_append_that_would_leave_a_gap_is_refused() {
+async fn an_append_that_would_leave_a_gap_is_rejected() {
     let (_, log) = ten().await;
     assert!(is_corrupt(&log.write_entries([entry(11)])));
     assert!(is_corrupt(&log.write_entries([entry(9)])));
@@ -245,7 +245,7 @@ async fn an_append_that_would_leave_a_gap_is_refused() {
 }
 
 #[tokio::test]
-async fn a_damaged_vote_is_refused() {
+async fn a_damaged_vote_is_rejected() {
     let (disk, mut log) = ten().await;
     log.save_vote(&Vote::new(1, 2)).await.unwrap();
     disk.flip_bit(Column::Log, &Key::Vote(REPLICA).encode());

@@ -67,8 +67,8 @@ impl Appends {
         }
         let sent = if request.entries.is_empty() {
             let begun = Instant::now();
-            let answer = self.remote.append_nothing(request, deadline).await;
-            answer.map(|answer| (begun, answer))
+            let response = self.remote.append_nothing(request, deadline).await;
+            response.map(|response| (begun, response))
         } else {
             self.send_entries(request, deadline).await
         };
@@ -83,7 +83,7 @@ impl Appends {
         if sent.is_err() && failpoints::on(Break::CommitAlone) {
             return Ok(AppendResponse::Success);
         }
-        sent.map(|(_, answer)| answer)
+        sent.map(|(_, response)| response)
     }
 
     /// Whether the follower can do without this append. openraft sends an append without entries after each commit, and the
@@ -111,8 +111,8 @@ impl Appends {
                 let end = self.end.take();
                 let ends_before = end.is_some() && end == request.prev_log_id;
                 let (remote, log) = (self.remote.clone(), self.log.clone());
-                let answer = deliver(remote, log, request.clone(), ends_before);
-                UnderWay::new(request, answer)
+                let response = deliver(remote, log, request.clone(), ends_before);
+                UnderWay::new(request, response)
             }
         };
         let under_way = self.under_way.insert(under_way);
@@ -120,14 +120,17 @@ impl Appends {
             answered = under_way.wait(request) => answered,
             // The entries are not sent again. Without another sign of its leader the follower would start an election.
             higher = deposed(&self.remote, request, deadline), if is_asked_again => {
-                let answer = AppendResponse::HigherVote(higher);
-                (Instant::now(), Ok(Delivered { answer, end: None }))
+                let response = AppendResponse::HigherVote(higher);
+                (Instant::now(), Ok(Delivered { answer: response, end: None }))
             }
         };
         self.under_way = None;
-        let Delivered { answer, end } = delivered?;
+        let Delivered {
+            answer: response,
+            end,
+        } = delivered?;
         self.end = end;
-        Ok((begun, answer))
+        Ok((begun, response))
     }
 }
 
@@ -153,14 +156,14 @@ struct UnderWay {
 impl UnderWay {
     fn new(
         request: &AppendRequest,
-        answer: impl Future<Output = Result<Delivered, CallError>> + Send + 'static,
+        response: impl Future<Output = Result<Delivered, CallError>> + Send + 'static,
     ) -> Self {
         Self {
             vote: request.vote,
             prev: request.prev_log_id,
             last: upto(request),
             begun: Instant::now(),
-            answer: Mutex::new(answer.boxed()),
+            answer: Mutex::new(response.boxed()),
         }
     }
 
@@ -174,11 +177,13 @@ impl UnderWay {
     /// this future and call again. After it has returned, do not call it again.
     async fn wait(&mut self, request: &AppendRequest) -> (Instant, Result<Delivered, CallError>) {
         let mut delivered = self.answer.get_mut().await;
-        if let Ok(Delivered { answer, .. }) = &mut delivered
-            && *answer == AppendResponse::Success
+        if let Ok(Delivered {
+            answer: response, ..
+        }) = &mut delivered
+            && *response == AppendResponse::Success
             && self.last < upto(request)
         {
-            *answer = AppendResponse::PartialSuccess(self.last);
+            *response = AppendResponse::PartialSuccess(self.last);
         }
         (self.begun, delivered)
     }
@@ -208,12 +213,15 @@ async fn deliver(
         return Err(CallError::Overtaken);
     }
     let sent = upto(&request);
-    let answer = match remote.append(Lane::Traffic, &request, LIFE).await? {
+    let response = match remote.append(Lane::Traffic, &request, LIFE).await? {
         AppendResponse::Success if sent < wanted => AppendResponse::PartialSuccess(sent),
-        answer => answer,
+        response => response,
     };
     let end = sent.filter(|_| asks || ends_before);
-    Ok(Delivered { answer, end })
+    Ok(Delivered {
+        answer: response,
+        end,
+    })
 }
 
 /// Asks how many of these entries the other replica has. Returns that as the answer to the append, or `None` if entries must be
@@ -233,9 +241,12 @@ async fn has_already(
         // The follower's log is shorter than this leader knew it to be. A newer leader may have truncated it. An append without
         // entries makes the follower's core check that.
         let question = nothing_behind(request.vote, prev, request.leader_commit);
-        let answer = remote.append(Lane::Control, &question, LIFE).await?;
-        let lacks_it = answer != AppendResponse::Success;
-        return Ok(lacks_it.then_some(Delivered { answer, end: None }));
+        let response = remote.append(Lane::Control, &question, LIFE).await?;
+        let lacks_it = response != AppendResponse::Success;
+        return Ok(lacks_it.then_some(Delivered {
+            answer: response,
+            end: None,
+        }));
     }
     // Logs that have the same entry at an index also agree on all entries before it.
     let Some(common) = last.min(wanted).filter(|common| Some(*common) != prev) else {
@@ -246,15 +257,18 @@ async fn has_already(
     }
     // The follower may not have synced these entries yet. It answers this append only after the sync.
     let question = nothing_behind(request.vote, Some(common), request.leader_commit);
-    let answer = match remote.append(Lane::Control, &question, LIFE).await? {
+    let response = match remote.append(Lane::Control, &question, LIFE).await? {
         AppendResponse::Success if Some(common) < wanted => {
             AppendResponse::PartialSuccess(Some(common))
         }
         AppendResponse::Conflict | AppendResponse::PartialSuccess(_) => return Ok(None),
-        answer => answer,
+        response => response,
     };
     let end = last.filter(|last| *last == common);
-    Ok(Some(Delivered { answer, end }))
+    Ok(Some(Delivered {
+        answer: response,
+        end,
+    }))
 }
 
 /// An append without entries. It shows that its sender leads, and asks whether the other replica has the entry `prev`.

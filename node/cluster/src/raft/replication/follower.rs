@@ -7,7 +7,7 @@ use roost_proto::peer::failure::Reason;
 use roost_proto::peer::{Failure, Heartbeat};
 use tokio::sync::Semaphore;
 
-use super::super::error::{failure, refused, stopped};
+use super::super::error::{failure, rejected, stopped};
 use super::super::log::LogStore;
 use super::super::timing::Timing;
 use super::super::types::codec::{decode_message, encode_message};
@@ -56,7 +56,7 @@ impl Follower {
         let Ok(_permit) = self.appends.try_acquire() else {
             return Err(failure(Reason::Overloaded, "too many appends are waiting"));
         };
-        let request: AppendRequest = decode_message("append", bytes).map_err(refused)?;
+        let request: AppendRequest = decode_message("append", bytes).map_err(rejected)?;
         let committed = request.leader_commit.map_or(0, |id| id.index);
         self.known_committed.fetch_max(committed, Ordering::Relaxed);
         if self.leads(request.vote) {

@@ -141,8 +141,8 @@ impl Seen {
     }
 }
 
-fn within(answers: &BTreeMap<ReplicaId, Instant>, replica: ReplicaId, time: Duration) -> bool {
-    let at = answers.get(&replica);
+fn within(responses: &BTreeMap<ReplicaId, Instant>, replica: ReplicaId, time: Duration) -> bool {
+    let at = responses.get(&replica);
     at.is_some_and(|at| at.elapsed() <= time)
 }
 

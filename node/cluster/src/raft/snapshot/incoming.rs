@@ -10,7 +10,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::super::apply::States;
-use super::super::error::{refused, stopped};
+use super::super::error::{rejected, stopped};
 use super::super::replication::Local;
 use super::super::types::codec::{decode_message, encode_message};
 use super::super::types::{ReceivedState, Snapshot, SnapshotData, Vote};
@@ -77,9 +77,9 @@ impl SnapshotReceiver {
         // If the chunk is damaged, the sender gets this failure and starts the snapshot again.
         let bytes_long = bytes.len() as u64;
         let chunk = decode_message("chunk of a snapshot", bytes).inspect_err(note_damage);
-        let chunk: Chunk = chunk.map_err(refused)?;
+        let chunk: Chunk = chunk.map_err(rejected)?;
         let own = self.local.raft.metrics().borrow().vote;
-        // Votes are only partially ordered. A vote is refused unless it is greater or equal.
+        // Votes are only partially ordered. A vote is rejected unless it is greater or equal.
         if chunk
             .vote
             .partial_cmp(&own)
@@ -89,10 +89,10 @@ impl SnapshotReceiver {
         }
         self.local.contact.note_leader();
         let mut incoming = self.incoming.lock().await;
-        if let Some((stream, answer)) = &incoming.ended
+        if let Some((stream, response)) = &incoming.ended
             && *stream == chunk.stream
         {
-            return Ok(answer.clone());
+            return Ok(response.clone());
         }
         let stream = chunk.stream;
         metrics::RECEIVED_SNAPSHOT_BYTES
@@ -104,11 +104,11 @@ impl SnapshotReceiver {
         } else {
             *self.receiving.lock() = None
         }
-        let answer = received?;
-        if answer != ChunkAnswer::Next {
-            incoming.ended = Some((stream, answer.clone()));
+        let response = received?;
+        if response != ChunkAnswer::Next {
+            incoming.ended = Some((stream, response.clone()));
         }
-        Ok(answer)
+        Ok(response)
     }
 
     async fn receive(&self, incoming: &mut Incoming, chunk: Chunk) -> Result<ChunkAnswer, Failure> {
@@ -121,7 +121,7 @@ impl SnapshotReceiver {
             incoming.receiver = Some(ChunkWriter::new(self.states.reserve(), &chunk));
         }
         let Some(receiver) = &mut incoming.receiver else {
-            return Ok(ChunkAnswer::Refused(
+            return Ok(ChunkAnswer::Rejected(
                 "its first chunk is missing".to_owned(),
             ));
         };
@@ -135,7 +135,7 @@ impl SnapshotReceiver {
             Err(error @ storage::Error::Corrupt { .. }) => {
                 note_damage(&error);
                 self.give_up(incoming).map_err(stopped)?;
-                Ok(ChunkAnswer::Refused(error.to_string()))
+                Ok(ChunkAnswer::Rejected(error.to_string()))
             }
             Err(error) => Err(stopped(error)),
         }
@@ -175,6 +175,6 @@ impl SnapshotReceiver {
 }
 
 fn note_damage(error: &storage::Error) {
-    metrics::REFUSED_SNAPSHOTS.handle().increment(1);
-    tracing::warn!(%error, "a received snapshot is damaged; it is refused, and must be sent again");
+    metrics::REJECTED_SNAPSHOTS.handle().increment(1);
+    tracing::warn!(%error, "a received snapshot is damaged; it is rejected, and must be sent again");
 }

@@ -15,5 +15,5 @@ pub(super) use self::incoming::SnapshotReceiver;
 pub(super) use self::outgoing::{SendError, SnapshotSender};
 pub use self::throttle::{SNAPSHOTS_MAX, SnapshotLimits};
 pub(super) use self::transfer::{
-    Chunk, ChunkAnswer, ChunkWriter, Total, copy, current, meta, refuse,
+    Chunk, ChunkAnswer, ChunkWriter, Total, copy, current, meta, reject,
 };

@@ -30,9 +30,9 @@ pub(crate) struct SnapshotSender {
 pub(crate) enum SendError {
     #[error(transparent)]
     Call(#[from] CallError),
-    #[error("the snapshot was refused: {0}")]
-    Refused(String),
-    #[error("the snapshot was not sent within a sixth of storage.reclaim_ms")]
+    #[error("the snapshot was rejected: {0}")]
+    Rejected(String),
+    #[error("the snapshot was not sent within a sixth of storage.purge_deadline_ms")]
     Expired,
     #[error("this node already sends {SNAPSHOTS_MAX} snapshots")]
     NoTurn,
@@ -75,12 +75,12 @@ impl SnapshotSender {
             // The receiver's answer to the last chunk always ends the transfer.
             let Some(chunk) = chunks.next().map_err(SendError::Read)? else {
                 let reason = "the receiver waits for more chunks".to_owned();
-                return Err(SendError::Refused(reason));
+                return Err(SendError::Rejected(reason));
             };
             match self.send_chunk(&chunk, pace, deadline).await? {
                 ChunkAnswer::Next => {}
                 ChunkAnswer::Installed(vote) | ChunkAnswer::HigherVote(vote) => return Ok(vote),
-                ChunkAnswer::Refused(reason) => return Err(SendError::Refused(reason)),
+                ChunkAnswer::Rejected(reason) => return Err(SendError::Rejected(reason)),
             }
         }
     }
@@ -124,7 +124,7 @@ impl SnapshotSender {
                 Err(CallError::Peer(_)) if tries < CHUNK_TRIES_MAX => {
                     tokio::time::sleep(self.remote.timing.backoff()).await;
                 }
-                answer => return answer,
+                response => return response,
             }
         }
     }
@@ -139,7 +139,7 @@ impl SnapshotSender {
             node = %self.remote.node,
             sent_bytes = bytes,
             attempts = self.expired,
-            "a snapshot was not sent within a sixth of storage.reclaim_ms at raft.snapshot_bytes_per_second; it is \
+            "a snapshot was not sent within a sixth of storage.purge_deadline_ms at raft.snapshot_bytes_per_second; it is \
              sent again from the start, at twice the rate"
         );
     }

@@ -3,7 +3,7 @@
 //! A snapshot is not built in advance: it is the state at the moment when it is needed. The sender verifies the checksum of
 //! every row, so damage is never passed on. The receiver seals each row again under its new key. Each chunk has its own
 //! checksum and number, and the last chunk has the count and checksum of all rows. A missing or damaged chunk, or one of an
-//! unknown format, ends the transfer. The received state must contain the progress that the sender announced, or it is refused.
+//! unknown format, ends the transfer. The received state must contain the progress that the sender announced, or it is rejected.
 
 use bytes::{Bytes, BytesMut};
 use roost_base::failpoints;
@@ -56,8 +56,8 @@ pub(crate) enum ChunkAnswer {
     Installed(Vote),
     /// The receiver has seen a newer leader.
     HigherVote(Vote),
-    /// The receiver refuses the snapshot, and the transfer is over.
-    Refused(String),
+    /// The receiver rejects the snapshot, and the transfer is over.
+    Rejected(String),
 }
 
 /// A snapshot of the current state.
@@ -221,10 +221,10 @@ impl ChunkWriter {
         chunk: Chunk,
     ) -> Result<Option<ReceivedState>, Error> {
         if (chunk.stream, chunk.number, chunk.vote) != (self.stream, self.next, self.vote) {
-            return Err(refuse("a chunk is missing"));
+            return Err(reject("a chunk is missing"));
         }
         if chunk.progress != self.progress {
-            return Err(refuse("its chunks belong to different states"));
+            return Err(reject("its chunks belong to different states"));
         }
         let mut batch = Batch::default();
         let prefix = home_range(self.home).start;
@@ -247,12 +247,12 @@ impl ChunkWriter {
 
     fn finish(&self, states: &States, total: Total) -> Result<ReceivedState, Error> {
         if total != self.total && !failpoints::on(Break::SnapshotUnchecked) {
-            return Err(refuse(
+            return Err(reject(
                 "the count or the checksum of its rows does not match",
             ));
         }
         if read_progress(states.view().store().as_ref(), self.home)? != self.progress {
-            return Err(refuse("its state is not the announced one"));
+            return Err(reject("its state is not the announced one"));
         }
         Ok(ReceivedState {
             home: self.home,
@@ -275,7 +275,7 @@ pub(crate) fn copy(
             return Ok(received);
         }
     }
-    Err(refuse("its last chunk is missing"))
+    Err(reject("its last chunk is missing"))
 }
 
 /// The length of the home prefix of a key.
@@ -283,7 +283,7 @@ fn home_bytes(home: Home) -> usize {
     home_range(home).start.len()
 }
 
-pub(crate) fn refuse(detail: &str) -> Error {
+pub(crate) fn reject(detail: &str) -> Error {
     Error::Corrupt {
         what: "snapshot",
         detail: detail.to_owned(),
@@ -305,7 +305,7 @@ impl Code for ChunkAnswer {
                 2_u8.put(out);
                 vote.put(out);
             }
-            Self::Refused(reason) => {
+            Self::Rejected(reason) => {
                 3_u8.put(out);
                 Bytes::copy_from_slice(reason.as_bytes()).put(out);
             }
@@ -316,7 +316,7 @@ impl Code for ChunkAnswer {
             0 => Self::Next,
             1 => Self::Installed(Vote::read(input)?),
             2 => Self::HigherVote(Vote::read(input)?),
-            3 => Self::Refused(String::from_utf8(Bytes::read(input)?.to_vec()).ok()?),
+            3 => Self::Rejected(String::from_utf8(Bytes::read(input)?.to_vec()).ok()?),
             _ => return None,
         })
     }

@@ -102,13 +102,13 @@ proptest! {
         prop_assert_eq!(rows(&source, FROM), rows(&target, TO));
     }
 
-    /// If any part of a transfer is left out or changed on the way, the state is refused.
+    /// If any part of a transfer is left out or changed on the way, the state is rejected.
     #[test]
-    fn a_changed_transfer_is_refused(which: prop::sample::Index, how in 0..5) {
+    fn a_changed_transfer_is_rejected(which: prop::sample::Index, how in 0..5) {
         let (_, frozen) = state(&[200_000; 9]);
         let mut chunks = chunks(frozen);
         prop_assert!(chunks.len() > 3);
-        // Not the first chunk: the inbox refuses a transfer that begins with a later one.
+        // Not the first chunk: the inbox rejects a transfer that begins with a later one.
         let at = 1 + which.index(chunks.len() - 1);
         match how {
             0 => { chunks.remove(at); }

@@ -140,7 +140,7 @@ impl Peers for Plug {
             let Some((number, group, store)) = self.net.reach(self.from, to) else {
                 return Err(peer::Error::Unreachable(to));
             };
-            let answer = match request.request.clone() {
+            let response = match request.request.clone() {
                 Some(request::Request::Raft(raft)) => {
                     group.handle(raft).await.map(response::Response::Raft)
                 }
@@ -158,7 +158,7 @@ impl Peers for Plug {
                 return Err(peer::Error::TimedOut(to));
             }
             Ok(Response {
-                response: Some(answer.unwrap_or_else(response::Response::Failure)),
+                response: Some(response.unwrap_or_else(response::Response::Failure)),
             })
         };
         async move {

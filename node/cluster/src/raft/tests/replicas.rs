@@ -403,7 +403,7 @@ async fn a_leader_hands_over() {
     cluster.accept(1).await;
     let old = cluster.leader().await;
     let target = (1..=3).find(|number| *number != old).unwrap();
-    // A new leader refuses to vote for its successor at first.
+    // A new leader rejects to vote for its successor at first.
     tokio::time::sleep(Timing::LOCAL.election_max).await;
     assert!(cluster.group(old).caught_up(ReplicaId(target)).await);
     cluster.group(target).elect().await.unwrap();

@@ -128,15 +128,15 @@ proptest! {
 
     /// A bit that was flipped on the way is detected before anything is written.
     #[test]
-    fn a_flipped_bit_is_refused(append in appends(), bit: prop::sample::Index) {
+    fn a_flipped_bit_is_rejected(append in appends(), bit: prop::sample::Index) {
         let mut bytes = encode_message(&append).to_vec();
         let bit = bit.index(bytes.len() * 8);
         bytes[bit / 8] ^= 1 << (bit % 8);
-        let refused = matches!(
+        let rejected = matches!(
             decode_message::<AppendRequest>("append", bytes.into()),
             Err(Error::Corrupt { .. })
         );
-        prop_assert!(refused);
+        prop_assert!(rejected);
     }
 
     /// Decoding any bytes returns a value or an error.
@@ -152,11 +152,11 @@ proptest! {
     }
 
     #[test]
-    fn a_cut_entry_is_refused(entry in entries(), end: prop::sample::Index) {
+    fn a_cut_entry_is_rejected(entry in entries(), end: prop::sample::Index) {
         let bytes = encode(&entry);
         let cut = bytes.slice(..end.index(bytes.len()));
-        let refused = matches!(decode::<Entry>("entry", cut), Err(Error::Corrupt { .. }));
-        prop_assert!(refused);
+        let rejected = matches!(decode::<Entry>("entry", cut), Err(Error::Corrupt { .. }));
+        prop_assert!(rejected);
     }
 }
 
@@ -196,7 +196,7 @@ fn a_newer_format_is_told_apart_from_damage() {
 }
 
 #[test]
-fn a_voter_without_a_node_is_refused() {
+fn a_voter_without_a_node_is_rejected() {
     let mut out = BytesMut::new();
     vec![vec![1_u64]].put(&mut out);
     Vec::<(u64, NodeId)>::new().put(&mut out);

@@ -226,7 +226,7 @@ mod tests {
         let mut before = clock.now();
         assert_eq!(before.ahead_ms, HOUR_MS);
         assert_eq!(before.for_clients_ms(7 * 24 * HOUR_MS), NOW_MS);
-        // With a dedup window of an hour, messages dated an hour back would be refused for good.
+        // With a dedup window of an hour, messages dated an hour back would be rejected for good.
         assert_eq!(before.for_clients_ms(HOUR_MS), NOW_MS + HOUR_MS / 2);
         // The next leader continues from the time in the state, also after a long pause.
         let next = self::clock(&wall, &Arc::new(AtomicBool::new(true)));
@@ -263,7 +263,7 @@ mod tests {
     }
 
     /// A new cluster, or a cluster that was down for long, accepts no message before its time is settled: after the jump
-    /// the message would expire at once. Found by sends that were refused as too old, because the time of one shard had
+    /// the message would expire at once. Found by sends that were rejected as too old, because the time of one shard had
     /// jumped and the time of another had not.
     #[tokio::test(start_paused = true)]
     async fn time_is_settled_once_it_has_met_the_wall_clock() {

@@ -326,7 +326,7 @@ mod tests {
         );
     }
 
-    /// With half of a cluster dead, shards that had their majority refused messages and logins, because the dead nodes
+    /// With half of a cluster dead, shards that had their majority rejected messages and logins, because the dead nodes
     /// were asked for the time too. Method: five nodes; the three nodes of one shard are judged alone, once for and once
     /// against a clock.
     #[tokio::test(start_paused = true)]

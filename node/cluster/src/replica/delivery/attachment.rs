@@ -2,7 +2,7 @@
 
 use roost_base::metrics;
 use roost_base::types::{DeviceId, NodeId, UserId};
-use roost_proto::peer::{AttachRequest, Ended, Grant, Push, SignalRequest, push};
+use roost_proto::peer::{AttachRequest, Ended, EphemeralRequest, Grant, Push, push};
 use roost_proto::storage::Entry;
 use roost_proto::v1::{self, Code, Epoch};
 use roost_state::shard::read::Reader;
@@ -200,11 +200,11 @@ impl Attachment {
     }
 
     /// Passes a signal on, if the session has room for it.
-    pub(super) fn push_signal(&mut self, signal: &SignalRequest) -> bool {
+    pub(super) fn push_signal(&mut self, signal: &EphemeralRequest) -> bool {
         let has_room = !self.is_watch() && self.credit_notices > 0;
         if has_room {
             self.credit_notices -= 1;
-            self.push(push::Push::Signal(Box::new(signal.clone())));
+            self.push(push::Push::Ephemeral(Box::new(signal.clone())));
         }
         has_room
     }
@@ -243,7 +243,7 @@ fn notices(receipts: &v1::Receipts) -> i64 {
     receipts.receipts.len().max(1) as i64
 }
 
-pub(super) fn refusal(code: Code, message: &str, retryable: bool) -> v1::Error {
+pub(super) fn rejection(code: Code, message: &str, retryable: bool) -> v1::Error {
     v1::Error {
         code: code.into(),
         message: message.to_owned(),

@@ -8,7 +8,7 @@ use roost_base::types::{DeviceId, UserId};
 use roost_proto::peer::Grant;
 use roost_proto::v1::{self, Code};
 
-use super::attachment::{Attachment, refusal};
+use super::attachment::{Attachment, rejection};
 use crate::peer::LinkId;
 
 /// Attachments by user, and by their number on a link.
@@ -38,7 +38,11 @@ impl Attachments {
         max: usize,
     ) -> Result<(), v1::Error> {
         if self.closed {
-            return Err(refusal(Code::Unavailable, "the replica has stopped", true));
+            return Err(rejection(
+                Code::Unavailable,
+                "the replica has stopped",
+                true,
+            ));
         }
         let rivals = || {
             let same_user = self.users.get(&user).into_iter().flatten();
@@ -48,7 +52,7 @@ impl Attachments {
             return Err(displaced());
         }
         if !self.has_room(&user, &attached, max) {
-            return Err(refusal(
+            return Err(rejection(
                 Code::Overloaded,
                 "too many sessions are attached at this shard, or too many of this user",
                 true,
@@ -188,7 +192,7 @@ impl Attachments {
         self.woken.pop_first()
     }
 
-    /// Refuses all new attachments from now on.
+    /// Rejects all new attachments from now on.
     pub(super) fn close(&mut self) {
         self.closed = true;
     }
@@ -200,7 +204,7 @@ impl Attachments {
 }
 
 fn displaced() -> v1::Error {
-    refusal(
+    rejection(
         Code::Displaced,
         "a newer session of this device is attached",
         false,

@@ -11,12 +11,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 pub use attachment::body_bytes;
-use attachment::{Attachment, refusal};
+use attachment::{Attachment, rejection};
 use attachments::Attachments;
 use parking_lot::Mutex;
 use roost_base::metrics;
 use roost_base::types::{DeviceId, NodeId, ReplicaId, ShardId, UserId};
-use roost_proto::peer::{AttachRequest, Grant, SignalRequest};
+use roost_proto::peer::{AttachRequest, EphemeralRequest, Grant};
 use roost_proto::v1::{self, Code, Epoch};
 use roost_state::storage;
 use tokio::sync::Notify;
@@ -33,7 +33,7 @@ pub(super) fn end_of_device(reason: Code) -> v1::Error {
         Code::Suspended => "the account is suspended",
         _ => "the device was removed",
     };
-    refusal(reason, message, false)
+    rejection(reason, message, false)
 }
 
 /// Where an attachment's pushes go.
@@ -188,7 +188,12 @@ impl Delivery {
 
     /// Passes a signal to the sessions that receive the user's queue, or only to the one of `device`. Sessions that are too slow do
     /// not get it. Returns how many get it.
-    pub fn signal(&self, user: &UserId, device: Option<DeviceId>, signal: &SignalRequest) -> u32 {
+    pub fn signal(
+        &self,
+        user: &UserId,
+        device: Option<DeviceId>,
+        signal: &EphemeralRequest,
+    ) -> u32 {
         let mut table = self.table.lock();
         let devices = table.of(user);
         let devices = devices.filter(|attached| device.is_none_or(|id| attached.device == id));
@@ -211,7 +216,7 @@ impl Delivery {
         self.measure(&table);
     }
 
-    /// Ends all attachments and refuses new ones, including those whose request is already on its way.
+    /// Ends all attachments and rejects new ones, including those whose request is already on its way.
     pub fn close(&self) {
         self.table.lock().close();
         self.end_all(None);

@@ -281,8 +281,8 @@ async fn of_two_clients_the_one_that_began_last_stays() {
     let (_, mut first_side) = attach(&delivery, "bob", 1, of(first, first));
     let (_, mut second_side) = attach(&delivery, "bob", 2, of(second, second));
     assert_eq!(first_side.ended().await, Some(Code::Displaced));
-    let (refused, _) = attach(&delivery, "bob", 3, of(first, back));
-    assert_eq!(refused, Err(Code::Displaced));
+    let (rejected, _) = attach(&delivery, "bob", 3, of(first, back));
+    assert_eq!(rejected, Err(Code::Displaced));
     assert!(second_side.is_silent().await);
     // The first client can attach once the second has detached.
     delivery.detach(LinkId(2), 1);
@@ -450,8 +450,8 @@ async fn attachments_end_with_their_device_link_and_leader() {
     let (_, mut of_bob) = attach(&delivery, "bob", 1, watch());
     let (_, mut of_link) = attach(&delivery, "alice", 2, watch());
     let (_, mut last) = attach(&delivery, "carol", 3, watch());
-    let (refused, _) = attach(&delivery, "dave", 4, watch());
-    assert_eq!(refused, Err(Code::Overloaded), "the bound is three");
+    let (rejected, _) = attach(&delivery, "dave", 4, watch());
+    assert_eq!(rejected, Err(Code::Overloaded), "the bound is three");
 
     delivery.end_device(&user("bob"), DeviceId(1), Code::RegisteredElsewhere);
     assert_eq!(of_bob.ended().await, Some(Code::RegisteredElsewhere));
@@ -482,7 +482,7 @@ async fn a_user_that_watches_leaves_room_for_others() {
 /// A session that attached while a damaged replica stopped waited forever: it received neither pushes nor the end of its
 /// attachment.
 #[tokio::test(start_paused = true)]
-async fn attachments_to_a_stopped_replica_are_refused() {
+async fn attachments_to_a_stopped_replica_are_rejected() {
     let (_group, delivery) = delivery().await;
     let cursor = Some(Cursor {
         incarnation: 1,

@@ -7,7 +7,7 @@ use roost_proto::peer::{
     shard_request, shard_response,
 };
 use roost_proto::storage::{SendOutcome, outcome};
-use roost_proto::v1::{Hello, Kind, Send, SendAnswer};
+use roost_proto::v1::{Hello, Kind, Send, SendResponse};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -43,18 +43,18 @@ fn sends_are_answered() {
         frames
     });
     (0..MESSAGES).for_each(|number| say(In::Send(send(number))));
-    let answers =
+    let responses =
         count_instructions(|| runtime.block_on(frames.by_ref().take(MESSAGES).collect::<Vec<_>>()));
     let accepted =
-        |answer: &Option<Out>| matches!(answer, Some(Out::Answer(a)) if a.error.is_none());
-    assert!(answers.iter().all(|answer| accepted(&answer.frame)));
+        |response: &Option<Out>| matches!(response, Some(Out::Send(a)) if a.error.is_none());
+    assert!(responses.iter().all(|response| accepted(&response.frame)));
 }
 
 pub(super) fn send(number: usize) -> Send {
     Send {
         id: format!("m{number}"),
         to: format!("+49151{number:08}"),
-        chain: 1,
+        producer_id: 1,
         position: 1,
         kind: Kind::Text.into(),
         body: bytes::Bytes::from_static(&[7; 256]),
@@ -69,7 +69,7 @@ pub(super) fn answer(request: &Request) -> Option<Response> {
             request: Some(shard_request::Request::Propose(_)),
             ..
         })) => answered(outcome::Outcome::Send(SendOutcome {
-            answers: vec![SendAnswer::default()],
+            responses: vec![SendResponse::default()],
             ..SendOutcome::default()
         })),
         _ => Some(Response {

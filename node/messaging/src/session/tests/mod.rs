@@ -58,19 +58,19 @@ async fn a_frame_that_cannot_be_decoded_is_answered_with_a_goodbye() {
     let broken = || Err(Broken::Frame(error.clone()));
     for frames in [vec![broken()], vec![Ok(hello), broken()]] {
         let incoming = futures::stream::iter(frames).chain(futures::stream::pending());
-        let answers = sessions.spawn(incoming, Connection::default());
-        let answers: Vec<_> = answers.collect().await;
-        match &answers.last().unwrap().frame {
+        let responses = sessions.spawn(incoming, Connection::default());
+        let responses: Vec<_> = responses.collect().await;
+        match &responses.last().unwrap().frame {
             Some(Out::Goodbye(goodbye)) => assert_eq!(goodbye.error.as_ref(), Some(&error)),
             other => panic!("unexpected {other:?}"),
         }
     }
 }
 
-/// Goal: messages over the user's rate are refused with the time to wait, and other frames pass. Method: with the default
+/// Goal: messages over the user's rate are rejected with the time to wait, and other frames pass. Method: with the default
 /// settings 10 MiB may be sent at once. Four more messages and a ping follow.
 #[tokio::test(start_paused = true)]
-async fn messages_over_the_rate_are_refused_for_a_while() {
+async fn messages_over_the_rate_are_rejected_for_a_while() {
     const AT_ONCE: usize = 160;
     const ALL: usize = AT_ONCE + 4;
     let body = bytes::Bytes::from(vec![7; 64 << 10]);
@@ -95,16 +95,16 @@ async fn messages_over_the_rate_are_refused_for_a_while() {
 
     let script = Script::new(|_, request| instruction_counts::answer(request)).attaching();
     let sessions = Sessions::new(router(&Arc::new(script)));
-    let answers = sessions.spawn(incoming, Connection::default());
-    let answers: Vec<_> = answers.take(1 + ALL + 1).collect().await;
-    let errors = answers.iter().filter_map(|frame| match &frame.frame {
-        Some(Out::Answer(answer)) => Some(answer.error.as_ref()),
+    let responses = sessions.spawn(incoming, Connection::default());
+    let responses: Vec<_> = responses.take(1 + ALL + 1).collect().await;
+    let errors = responses.iter().filter_map(|frame| match &frame.frame {
+        Some(Out::Send(response)) => Some(response.error.as_ref()),
         _ => None,
     });
-    let (refused, accepted): (Vec<_>, Vec<_>) = errors.partition(Option::is_some);
-    assert_eq!((accepted.len(), refused.len()), (AT_ONCE, ALL - AT_ONCE));
+    let (rejected, accepted): (Vec<_>, Vec<_>) = errors.partition(Option::is_some);
+    assert_eq!((accepted.len(), rejected.len()), (AT_ONCE, ALL - AT_ONCE));
     let is_told = |error: &v1::Error| error.retryable && error.retry_after_ms > 0;
-    assert!(refused.into_iter().flatten().all(is_told));
+    assert!(rejected.into_iter().flatten().all(is_told));
 }
 
 fn authenticated() -> Response {
@@ -155,7 +155,7 @@ async fn a_node_that_hears_no_other_sends_everybody_elsewhere() {
         match frames.next().await.unwrap().frame {
             Some(Out::Goodbye(goodbye)) => {
                 let error = goodbye.error.unwrap();
-                assert_eq!((error.code(), error.retryable), (Code::GoElsewhere, true));
+                assert_eq!((error.code(), error.retryable), (Code::Redirect, true));
             }
             other => panic!("unexpected {other:?}"),
         }

@@ -22,11 +22,11 @@ pub(super) async fn list_shard(
             after: after.clone(),
             limit: PAGE,
         });
-        let answer = router
+        let response = router
             .request(shard, request, WITHIN)
             .await
             .map_err(|error| status_of(&client_errors::from_router(&error)))?;
-        let shard_response::Response::Users(page) = answer else {
+        let shard_response::Response::Users(page) = response else {
             return Err(mismatch());
         };
         for user in page.users {
@@ -53,9 +53,9 @@ pub(super) async fn export(
             user: user.to_string(),
             from,
         });
-        let answer = router.request(router.shard_of(user), request, WITHIN).await;
-        let answer = answer.map_err(|error| status_of(&client_errors::from_router(&error)))?;
-        let shard_response::Response::Export(page) = answer else {
+        let response = router.request(router.shard_of(user), request, WITHIN).await;
+        let response = response.map_err(|error| status_of(&client_errors::from_router(&error)))?;
+        let shard_response::Response::Export(page) = response else {
             return Err(mismatch());
         };
         for row in page.rows {
@@ -72,7 +72,7 @@ pub(super) async fn export(
 
 fn account(router: &Router, user: UserSummary) -> Account {
     Account {
-        log_name: audit_log::name_of(&router.placement().secret, &user.user),
+        audit_id: audit_log::name_of(&router.placement().secret, &user.user),
         user: user.user,
         queued_entries: user.entries,
         queued_bytes: user.bytes,

@@ -29,9 +29,9 @@ impl AdminService {
             connection.trust();
             Ok(request.into_inner())
         } else {
-            if let Some(calls) = self.refusals.count() {
+            if let Some(calls) = self.rejections.count() {
                 // The call fails in any case, and the node's log reports the error.
-                drop(self.note(Action::Refused, None, &calls.to_string()).await);
+                drop(self.note(Action::Rejected, None, &calls.to_string()).await);
             }
             Err(wrong_token())
         }

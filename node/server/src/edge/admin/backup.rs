@@ -14,9 +14,10 @@ use roost_cluster::peer::Lane;
 use roost_cluster::router::{Router, client_errors};
 use roost_cluster::{peer, replica};
 use roost_messaging::media::Media;
-use roost_proto::admin::{Cut, FrozenShard, OwnedFile};
+use roost_proto::admin::{BackupSnapshot, OwnedFile, ShardSnapshot};
 use roost_proto::peer::{
-    CutAnswer, CutStep, ReadFrozen, Request, request, response, shard_request, shard_response,
+    PrepareBackup, PrepareBackupResponse, ReadSnapshotChunk, Request, request, response,
+    shard_request, shard_response,
 };
 use roost_proto::v1::{Code, Error};
 
@@ -32,14 +33,14 @@ const CHUNK_TRIES: usize = 3;
 type Chunks = BoxStream<'static, Result<Bytes, Error>>;
 
 /// Freezes the states of all user shards.
-pub(super) async fn cut(router: &Router) -> Result<Cut, Error> {
+pub(super) async fn cut(router: &Router) -> Result<BackupSnapshot, Error> {
     let id = rand::random();
     let held = step(router, id, false).await?;
     let frozen = step(router, id, true).await?;
     // Read afterwards, so that no state has a higher level than this one.
     let placement = router.refresh_placement(STEP_WITHIN).await;
     let placement = placement.map_err(|error| client_errors::from_router(&error))?;
-    Ok(Cut {
+    Ok(BackupSnapshot {
         id,
         time_ms: held.iter().map(|it| it.time_ms).min().unwrap_or_default(),
         nodes: frozen.into_iter().map(|it| it.node).collect(),
@@ -47,16 +48,25 @@ pub(super) async fn cut(router: &Router) -> Result<Cut, Error> {
         fingerprint: placement.secret.fingerprint(),
         active_level: placement.active_level,
         replication_factor: placement.copies,
-        restorations: placement.restorations.clone(),
+        restores: placement.restorations.clone(),
     })
 }
 
 /// One step of a cut, at all leaders.
-async fn step(router: &Router, cut: u64, freezes: bool) -> Result<Vec<CutAnswer>, Error> {
+async fn step(
+    router: &Router,
+    cut: u64,
+    freezes: bool,
+) -> Result<Vec<PrepareBackupResponse>, Error> {
     let steps = router.placement().user_shards().map(|shard| async move {
-        let step = shard_request::Request::Cut(CutStep { cut, freezes });
+        let step = shard_request::Request::PrepareBackup(PrepareBackup {
+            snapshot_id: cut,
+            freeze: freezes,
+        });
         match router.request(shard, step, STEP_WITHIN).await {
-            Ok(shard_response::Response::Cut(answer)) if !answer.node.is_empty() => Ok(answer),
+            Ok(shard_response::Response::PrepareBackup(response)) if !response.node.is_empty() => {
+                Ok(response)
+            }
             Ok(_) => Err(again(&format!(
                 "shard {shard} has got another leader during the cut"
             ))),
@@ -67,28 +77,37 @@ async fn step(router: &Router, cut: u64, freezes: bool) -> Result<Vec<CutAnswer>
 }
 
 /// The chunks of a frozen state.
-pub(super) fn shard(router: Arc<Router>, frozen: &FrozenShard) -> Result<Chunks, Error> {
+pub(super) fn shard(router: Arc<Router>, frozen: &ShardSnapshot) -> Result<Chunks, Error> {
     let node = NodeId::parse(&frozen.node);
     let node = node.map_err(|error| client_errors::last(Code::Invalid, &error.to_string()))?;
-    let (shard, cut) = (frozen.shard, frozen.cut);
+    let (shard, cut) = (frozen.shard, frozen.snapshot_id);
     let chunks = stream::try_unfold((router, 0), move |(router, number)| async move {
-        let chunk = chunk(&router, node, ReadFrozen { shard, cut, number }).await?;
+        let chunk = chunk(
+            &router,
+            node,
+            ReadSnapshotChunk {
+                shard,
+                snapshot_id: cut,
+                number,
+            },
+        )
+        .await?;
         Ok((!chunk.is_empty()).then_some((chunk, (router, number + 1))))
     });
     Ok(chunks.boxed())
 }
 
-async fn chunk(router: &Router, node: NodeId, read: ReadFrozen) -> Result<Bytes, Error> {
+async fn chunk(router: &Router, node: NodeId, read: ReadSnapshotChunk) -> Result<Bytes, Error> {
     for _ in 0..CHUNK_TRIES {
         let request = Request {
-            request: Some(request::Request::ReadFrozen(read)),
+            request: Some(request::Request::ReadSnapshotChunk(read)),
         };
-        let answer = router
+        let response = router
             .peers
             .call(node, Lane::Bulk, CHUNK_WITHIN, request)
             .await;
-        let failure = match answer.map(|answer| answer.response) {
-            Ok(Some(response::Response::FrozenChunk(answer))) => return Ok(answer.chunk),
+        let failure = match response.map(|response| response.response) {
+            Ok(Some(response::Response::SnapshotChunk(response))) => return Ok(response.chunk),
             Ok(Some(response::Response::Failure(failure)))
             | Err(peer::Error::Failed(_, failure)) => failure,
             _ => continue,

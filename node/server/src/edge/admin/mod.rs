@@ -25,14 +25,14 @@ use roost_messaging::webhooks::check_url;
 use roost_proto::admin::admin_server::Admin;
 use roost_proto::admin::read_backup_request::Part;
 use roost_proto::admin::{
-    Account, AddDeviceRequest, AddDeviceResponse, BackupChunk, BeginBackupRequest,
-    ChangeServiceRequest, ChangeServiceResponse, ChangeTokenRequest, ChangeTokenResponse, Cut,
-    ExportAccountRequest, ExportedRow, FinishBackupRequest, FinishBackupResponse,
-    FinishUpgradeRequest, FinishUpgradeResponse, ListAccountsRequest, PauseMovesRequest,
-    PauseMovesResponse, ReadBackupRequest, RecoverShardRequest, RecoverShardResponse,
-    RemoveAccountRequest, RemoveAccountResponse, RemoveDeviceRequest, RemoveDeviceResponse,
-    SetStandingRequest, SetStandingResponse, StatusRequest, StatusResponse, SuspendAccountRequest,
-    SuspendAccountResponse, UnlockAccountRequest, UnlockAccountResponse,
+    Account, AddDeviceRequest, AddDeviceResponse, BackupChunk, BackupSnapshot, BeginBackupRequest,
+    ChangeServiceRequest, ChangeServiceResponse, ExportAccountRequest, ExportedRow,
+    FinishBackupRequest, FinishBackupResponse, FinishUpgradeRequest, FinishUpgradeResponse,
+    ListAccountsRequest, PauseMovesRequest, PauseMovesResponse, ReadBackupRequest,
+    RecoverShardRequest, RecoverShardResponse, RemoveAccountRequest, RemoveAccountResponse,
+    RemoveDeviceRequest, RemoveDeviceResponse, RotateTokenRequest, RotateTokenResponse,
+    SetNodeStateRequest, SetNodeStateResponse, StatusRequest, StatusResponse,
+    SuspendAccountRequest, SuspendAccountResponse, UnlockAccountRequest, UnlockAccountResponse,
 };
 use roost_proto::peer;
 use roost_proto::storage::service_change::Change;
@@ -69,17 +69,17 @@ pub struct AdminService {
     gate: Arc<Gate>,
     log: Arc<AdminLog>,
     log_writers: Arc<Semaphore>,
-    refusals: Throttle,
+    rejections: Throttle,
 }
 
 impl AdminService {
-    /// Refuses requests until the node has joined its cluster.
+    /// Rejects requests until the node has joined its cluster.
     #[must_use]
     pub fn new(gate: Arc<Gate>) -> Self {
         Self {
             log: Arc::new(AdminLog::new(&gate.context.config.data_dir)),
             log_writers: Arc::new(Semaphore::new(LOG_WRITERS_MAX)),
-            refusals: Throttle::new(),
+            rejections: Throttle::new(),
             gate,
         }
     }
@@ -114,7 +114,7 @@ impl AdminService {
         let change = async {
             match self.propose(user, command).await?.outcome {
                 Some(outcome::Outcome::Done(_)) => Ok(()),
-                other => Err(refused(other)),
+                other => Err(rejected(other)),
             }
         };
         self.logged(action, user, name, change).await
@@ -143,7 +143,7 @@ impl Admin for AdminService {
                     device: device.device,
                     incarnation: device.incarnation,
                 })),
-                other => Err(refused(other)),
+                other => Err(rejected(other)),
             }
         };
         self.logged(Action::AddDevice, &user, &request.name, add)
@@ -312,19 +312,19 @@ impl Admin for AdminService {
         Ok(Response::new(status::of(self.router()?).await))
     }
 
-    async fn set_standing(
+    async fn set_node_state(
         &self,
-        request: Request<SetStandingRequest>,
-    ) -> Result<Response<SetStandingResponse>, Status> {
+        request: Request<SetNodeStateRequest>,
+    ) -> Result<Response<SetNodeStateResponse>, Status> {
         let request = self.check(request).await?;
         // Other text may be anything, also a phone number.
         let is_node = nodes::named(&self.router()?.placement(), &request.node).is_ok();
         if is_node && !request.dry_run {
-            let what = format!("{} {}", request.node, request.standing().as_str_name());
+            let what = format!("{} {}", request.node, request.state().as_str_name());
             self.note(Action::SetStanding, None, &what).await?;
         }
-        let answer = nodes::set_standing(self.router()?, &request).await?;
-        Ok(Response::new(answer))
+        let response = nodes::set_standing(self.router()?, &request).await?;
+        Ok(Response::new(response))
     }
 
     async fn recover_shard(
@@ -340,8 +340,8 @@ impl Admin for AdminService {
             )
             .await?;
         }
-        let answer = recovery::recover(self.router()?, &request).await?;
-        Ok(Response::new(answer))
+        let response = recovery::recover(self.router()?, &request).await?;
+        Ok(Response::new(response))
     }
 
     async fn pause_moves(
@@ -388,27 +388,27 @@ impl Admin for AdminService {
         }))
     }
 
-    async fn change_token(
+    async fn rotate_token(
         &self,
-        request: Request<ChangeTokenRequest>,
-    ) -> Result<Response<ChangeTokenResponse>, Status> {
+        request: Request<RotateTokenRequest>,
+    ) -> Result<Response<RotateTokenResponse>, Status> {
         let router = self.router()?;
         let old_hash = router.placement().admin_token_hash.clone().into();
         self.check(request).await?;
         self.note(Action::ChangeAdminToken, None, "").await?;
         let token = AdminToken::from_random(rand::random()).reveal();
-        let change = storage::ChangeAdminToken { old_hash, token };
-        self.change_cluster(command::Command::ChangeAdminToken(change))
+        let change = storage::RotateAdminToken { old_hash, token };
+        self.change_cluster(command::Command::RotateAdminToken(change))
             .await?;
         // Without an answer, this node learns of the change within seconds, as all others do.
         drop(router.refresh_placement(REFRESH_WITHIN).await);
-        Ok(Response::new(ChangeTokenResponse {}))
+        Ok(Response::new(RotateTokenResponse {}))
     }
 
     async fn begin_backup(
         &self,
         request: Request<BeginBackupRequest>,
-    ) -> Result<Response<Cut>, Status> {
+    ) -> Result<Response<BackupSnapshot>, Status> {
         self.check(request).await?;
         self.note(Action::Backup, None, "").await?;
         let cut = backup::cut(self.router()?).await;
@@ -444,7 +444,7 @@ impl Admin for AdminService {
         request: Request<FinishBackupRequest>,
     ) -> Result<Response<FinishBackupResponse>, Status> {
         let backup_ms = self.check(request).await?.time_ms;
-        let note = command::Command::NoteBackup(storage::NoteBackup { backup_ms });
+        let note = command::Command::RecordBackup(storage::RecordBackup { backup_ms });
         self.change_cluster(note).await?;
         Ok(Response::new(FinishBackupResponse {}))
     }
@@ -458,9 +458,9 @@ fn invalid(error: impl Display) -> Status {
     status_of(&client_errors::last(Code::Invalid, &error.to_string()))
 }
 
-fn refused(outcome: Option<outcome::Outcome>) -> Status {
+fn rejected(outcome: Option<outcome::Outcome>) -> Status {
     match outcome {
-        Some(outcome::Outcome::Refused(error)) => status_of(&error),
+        Some(outcome::Outcome::Rejected(error)) => status_of(&error),
         _ => mismatch(),
     }
 }

@@ -10,8 +10,8 @@ use roost_cluster::controller::join_requests::change;
 use roost_cluster::controller::loss_analysis::losses;
 use roost_cluster::controller::rebalance::Survey;
 use roost_cluster::router::{Router, client_errors};
-use roost_proto::admin::{SetStandingRequest, SetStandingResponse, ShardLoss};
-use roost_proto::storage::{SetStanding, Standing, command};
+use roost_proto::admin::{SetNodeStateRequest, SetNodeStateResponse, ShardLoss};
+use roost_proto::storage::{NodeState, SetNodeState, command};
 use roost_proto::v1::Code;
 use roost_state::placement::planner;
 use tonic::Status;
@@ -25,41 +25,41 @@ const PROBE_PAUSE: Duration = Duration::from_millis(100);
 /// Changes what a node is used for, if that is possible now.
 pub(super) async fn set_standing(
     router: &Router,
-    request: &SetStandingRequest,
-) -> Result<SetStandingResponse, Status> {
+    request: &SetNodeStateRequest,
+) -> Result<SetNodeStateResponse, Status> {
     if request.dry_run {
         return dry_run(router, &request.node).await;
     }
     let placement = router.refresh_placement(WITHIN).await;
     let placement = placement.map_err(|error| status_of(&client_errors::from_router(&error)))?;
     let node = named(&placement, &request.node)?;
-    let refuse = |why: &str| Err(status_of(&client_errors::last(Code::Forbidden, why)));
-    match request.standing() {
-        Standing::Leaving => {
+    let reject = |why: &str| Err(status_of(&client_errors::last(Code::Forbidden, why)));
+    match request.state() {
+        NodeState::Leaving => {
             if let Some(why) = planner::obstacle(&Survey::new(router).situation(), node) {
-                return refuse(&why);
+                return reject(&why);
             }
         }
-        Standing::Lost if answers(router, node).await => {
-            return refuse("the node answers, so its disk is not lost; remove it without --lost");
+        NodeState::Lost if answers(router, node).await => {
+            return reject("the node answers, so its disk is not lost; remove it without --lost");
         }
         _ => {}
     }
-    let set = SetStanding {
+    let set = SetNodeState {
         node: node.to_string(),
-        standing: request.standing,
+        state: request.state,
         accepts_loss: false,
     };
-    let changed = change(router, command::Command::SetStanding(set), WITHIN).await;
+    let changed = change(router, command::Command::SetNodeState(set), WITHIN).await;
     changed.map_err(|error| status_of(&error))?;
-    Ok(SetStandingResponse {
+    Ok(SetNodeStateResponse {
         node: node.to_string(),
         losses: Vec::new(),
     })
 }
 
 /// Tells what would be lost with the node's disk.
-async fn dry_run(router: &Router, name: &str) -> Result<SetStandingResponse, Status> {
+async fn dry_run(router: &Router, name: &str) -> Result<SetNodeStateResponse, Status> {
     // The meta shard may have no majority.
     let newest = router.refresh_placement(STATUS_WITHIN).await;
     let placement = newest.unwrap_or_else(|_| router.placement());
@@ -69,7 +69,7 @@ async fn dry_run(router: &Router, name: &str) -> Result<SetStandingResponse, Sta
         shard: shard.0,
         loss: loss.to_string(),
     });
-    Ok(SetStandingResponse {
+    Ok(SetNodeStateResponse {
         node: node.to_string(),
         losses: losses.collect(),
     })
@@ -79,7 +79,7 @@ async fn dry_run(router: &Router, name: &str) -> Result<SetStandingResponse, Sta
 pub(super) fn obstacle(placement: &Placement, survey: &Survey, node: NodeId) -> Option<String> {
     let goes = matches!(
         placement.standing(node),
-        Some(Standing::Leaving | Standing::Lost)
+        Some(NodeState::Leaving | NodeState::Lost)
     );
     if goes && placement.moves_paused {
         return Some("moves are paused; see `roost shard resume-moves`".to_owned());
@@ -89,17 +89,17 @@ pub(super) fn obstacle(placement: &Placement, survey: &Survey, node: NodeId) -> 
 
 /// What may hold up a node that leaves or is lost, apart from [`obstacle`]: other nodes that do not answer, and files of users that
 /// only this node may have.
-pub(super) fn waits_for(placement: &Placement, answers: &Answers, node: NodeId) -> String {
-    let standing = placement.standing(node);
-    if !matches!(standing, Some(Standing::Leaving | Standing::Lost)) {
+pub(super) fn waits_for(placement: &Placement, responses: &Answers, node: NodeId) -> String {
+    let state = placement.standing(node);
+    if !matches!(state, Some(NodeState::Leaving | NodeState::Lost)) {
         return String::new();
     }
     let mut all_placed = placement
         .all_shards()
         .flat_map(|shard| placement.replicas(shard));
     let has_replicas = all_placed.any(|(_, at)| *at == node);
-    let files = match answers.get(&node).and_then(Option::as_ref) {
-        _ if has_replicas || standing == Some(Standing::Lost) => None,
+    let files = match responses.get(&node).and_then(Option::as_ref) {
+        _ if has_replicas || state == Some(NodeState::Lost) => None,
         Some(status) => status
             .has_files
             .then_some("other nodes fetch its files of users"),
@@ -108,8 +108,8 @@ pub(super) fn waits_for(placement: &Placement, answers: &Answers, node: NodeId) 
         ),
     };
     let is_silent = |other: &NodeId| {
-        let is_used = placement.standing(*other) != Some(Standing::Lost);
-        *other != node && is_used && answers.get(other).is_some_and(Option::is_none)
+        let is_used = placement.standing(*other) != Some(NodeState::Lost);
+        *other != node && is_used && responses.get(other).is_some_and(Option::is_none)
     };
     let others = placement.nodes().iter();
     let silent = others.filter(|(id, _)| is_silent(id));

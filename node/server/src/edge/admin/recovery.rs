@@ -11,7 +11,7 @@ use roost_cluster::peer::Lane;
 use roost_cluster::router::{Router, client_errors};
 use roost_proto::admin::{RecoverShardRequest, RecoverShardResponse};
 use roost_proto::peer::{RecoverRequest, RecoverResponse, Request, request, response};
-use roost_proto::storage::{SetStanding, Standing, command};
+use roost_proto::storage::{NodeState, SetNodeState, command};
 use roost_proto::v1::Code;
 use tonic::Status;
 
@@ -31,7 +31,7 @@ pub(super) async fn recover(
     request: &RecoverShardRequest,
 ) -> Result<RecoverShardResponse, Status> {
     let shard = ShardId(request.shard);
-    let refuse = |why: &str| status_of(&client_errors::last(Code::Forbidden, why));
+    let reject = |why: &str| status_of(&client_errors::last(Code::Forbidden, why));
     // The meta shard may be the one without a majority.
     let newest = router.refresh_placement(STATUS_WITHIN).await;
     let placement = newest.unwrap_or_else(|_| router.placement());
@@ -46,29 +46,29 @@ pub(super) async fn recover(
         lost: lost.iter().map(NodeId::to_string).collect(),
         dry_run: true,
     };
-    let answers = survey(router, &placement, &ask).await;
+    let responses = survey(router, &placement, &ask).await;
     for (node, name) in lost.iter().zip(&request.lost) {
-        if answers.contains_key(node) {
-            return Err(refuse(&format!(
+        if responses.contains_key(node) {
+            return Err(reject(&format!(
                 "node {name} answers, so it is not lost. If it runs but has lost its store, stop it first"
             )));
         }
     }
-    let (node, copy) = choose(&placement, &request.node, answers)?;
-    if !copy.obstacle.is_empty() {
-        return Err(refuse(&copy.obstacle));
+    let (node, copy) = choose(&placement, &request.node, responses)?;
+    if !copy.blocked_reason.is_empty() {
+        return Err(reject(&copy.blocked_reason));
     }
     let name = placement.nodes().get(&node).map(|node| node.name.clone());
-    let mut answer = RecoverShardResponse {
-        is_under_way: copy.is_under_way,
+    let mut response = RecoverShardResponse {
+        in_progress: copy.in_progress,
         node: name.unwrap_or_default(),
         loss: String::new(),
     };
     if request.dry_run {
-        answer.loss = loss(&copy, &answer.node);
+        response.loss = loss(&copy, &response.node);
     }
-    if request.dry_run || copy.is_under_way {
-        return Ok(answer);
+    if request.dry_run || copy.in_progress {
+        return Ok(response);
     }
     if shard != ShardId::META {
         // If the lost nodes still run behind a broken network, they hold the majority of the meta shard, and this fails.
@@ -79,11 +79,11 @@ pub(super) async fn recover(
         ..ask
     };
     let recovered = ask_node(router, node, ask).await?;
-    answer.is_under_way = recovered.is_under_way;
-    if shard == ShardId::META && !recovered.is_under_way {
+    response.in_progress = recovered.in_progress;
+    if shard == ShardId::META && !recovered.in_progress {
         record_lost(router, &lost).await?;
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// What each node that answers has of the shard; `None` if that is nothing.
@@ -93,8 +93,8 @@ async fn survey(
     ask: &RecoverRequest,
 ) -> BTreeMap<NodeId, Option<RecoverResponse>> {
     let asked = placement.nodes().keys().map(async |node| {
-        let answer = call(router, *node, ask.clone(), SURVEY_WITHIN).await;
-        Some((*node, answer?.ok()))
+        let response = call(router, *node, ask.clone(), SURVEY_WITHIN).await;
+        Some((*node, response?.ok()))
     });
     join_all(asked).await.into_iter().flatten().collect()
 }
@@ -103,19 +103,19 @@ async fn survey(
 fn choose(
     placement: &Placement,
     name: &str,
-    answers: BTreeMap<NodeId, Option<RecoverResponse>>,
+    responses: BTreeMap<NodeId, Option<RecoverResponse>>,
 ) -> Result<(NodeId, RecoverResponse), Status> {
     let wanted = match name {
         "" => None,
         name => Some(named(placement, name)?),
     };
-    let copies = answers
+    let copies = responses
         .into_iter()
         .filter_map(|(node, copy)| Some((node, copy?)));
     let wanted = copies.filter(|(node, _)| wanted.is_none_or(|wanted| wanted == *node));
     let order = |copy: &RecoverResponse| {
         let end = (copy.last_term, copy.last_index);
-        (copy.is_under_way, copy.leads, end)
+        (copy.in_progress, copy.is_leader, end)
     };
     wanted
         .max_by_key(|(_, copy)| order(copy))
@@ -128,7 +128,7 @@ fn choose(
 }
 
 fn loss(copy: &RecoverResponse, node: &str) -> String {
-    if copy.leads {
+    if copy.is_leader {
         return "loses nothing: it has a leader".to_owned();
     }
     let end = UNIX_EPOCH + Duration::from_millis(copy.newest_ms);
@@ -165,9 +165,9 @@ async fn call(
     let ask = Request {
         request: Some(request::Request::Recover(ask)),
     };
-    let answer = router.peers.call(node, Lane::Control, within, ask).await;
-    Some(match answer.ok()?.response {
-        Some(response::Response::Recover(answer)) => Ok(answer),
+    let response = router.peers.call(node, Lane::Control, within, ask).await;
+    Some(match response.ok()?.response {
+        Some(response::Response::Recover(response)) => Ok(response),
         Some(response::Response::Failure(failure)) => Err(failure.message),
         _ => Err("the node answered something else than it was asked".to_owned()),
     })
@@ -179,9 +179,9 @@ async fn record_lost(router: &Router, lost: &[NodeId]) -> Result<(), Status> {
         if placement.standing(*node).is_none() {
             continue;
         }
-        let set = command::Command::SetStanding(SetStanding {
+        let set = command::Command::SetNodeState(SetNodeState {
             node: node.to_string(),
-            standing: Standing::Lost.into(),
+            state: NodeState::Lost.into(),
             accepts_loss: true,
         });
         let recorded = change(router, set, WITHIN).await;

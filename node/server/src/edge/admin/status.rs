@@ -19,27 +19,27 @@ pub(super) async fn of(router: &Router) -> StatusResponse {
         let ask = peer::Request {
             request: Some(request::Request::Status(peer::StatusRequest {})),
         };
-        let answer = router.peers.call(*node, Lane::Control, STATUS_WITHIN, ask);
-        match answer.await.map(|answer| answer.response) {
+        let response = router.peers.call(*node, Lane::Control, STATUS_WITHIN, ask);
+        match response.await.map(|response| response.response) {
             Ok(Some(response::Response::Status(status))) => (*node, Some(status)),
             _ => (*node, None),
         }
     });
-    let answers: Answers = futures::future::join_all(asked).await.into_iter().collect();
+    let responses: Answers = futures::future::join_all(asked).await.into_iter().collect();
     let survey = Survey::new(router);
     let nodes = placement.nodes().iter().map(|(id, node)| Node {
         id: id.to_string(),
         name: node.name.clone(),
         address: node.client_address.clone(),
-        ready: answers[id].as_ref().is_some_and(|status| status.ready),
+        ready: responses[id].as_ref().is_some_and(|status| status.ready),
         feature_level_min: node.feature_level_min,
         feature_level: node.feature_level,
-        load: answers[id].as_ref().and_then(|status| status.load),
+        load: responses[id].as_ref().and_then(|status| status.load),
         version: node.version.clone(),
         zone: node.zone.clone(),
-        standing: placement.standing(*id).unwrap_or_default().into(),
-        obstacle: nodes::obstacle(&placement, &survey, *id).unwrap_or_default(),
-        waits_for: nodes::waits_for(&placement, &answers, *id),
+        state: placement.standing(*id).unwrap_or_default().into(),
+        blocked_reason: nodes::obstacle(&placement, &survey, *id).unwrap_or_default(),
+        waits_for: nodes::waits_for(&placement, &responses, *id),
     });
     let mut nodes: Vec<Node> = nodes.collect();
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
@@ -49,10 +49,10 @@ pub(super) async fn of(router: &Router) -> StatusResponse {
         nodes,
         shards: placement
             .all_shards()
-            .map(|shard| shard_status(&placement, shard, &answers))
+            .map(|shard| shard_status(&placement, shard, &responses))
             .collect(),
-        queues: Some(queues(&answers)),
-        warnings: answers
+        queues: Some(queues(&responses)),
+        warnings: responses
             .into_values()
             .flatten()
             .flat_map(|status| status.warnings)
@@ -61,17 +61,17 @@ pub(super) async fn of(router: &Router) -> StatusResponse {
         moves_paused: placement.moves_paused,
         recoveries: placement.recoveries.clone(),
         active_level: placement.active_level,
-        level_rises_ms: match placement.upgraded_ms {
+        auto_upgrade_ms: match placement.upgraded_ms {
             0 => 0,
             since_ms => since_ms + RAISE_AFTER_MS,
         },
         backup_ms: placement.backup_ms,
-        restorations: placement.restorations.clone(),
+        restores: placement.restorations.clone(),
     }
 }
 
-fn leaders(answers: &Answers) -> impl Iterator<Item = (NodeId, &peer::ReplicaStatus)> {
-    answers.iter().flat_map(|(node, status)| {
+fn leaders(responses: &Answers) -> impl Iterator<Item = (NodeId, &peer::ReplicaStatus)> {
+    responses.iter().flat_map(|(node, status)| {
         let replicas = status.iter().flat_map(|status| &status.replicas);
         replicas
             .filter(|replica| replica.leader)
@@ -79,14 +79,14 @@ fn leaders(answers: &Answers) -> impl Iterator<Item = (NodeId, &peer::ReplicaSta
     })
 }
 
-fn shard_status(placement: &Placement, shard: ShardId, answers: &Answers) -> Shard {
+fn shard_status(placement: &Placement, shard: ShardId, responses: &Answers) -> Shard {
     // After a partition two replicas may claim to lead. The one with the higher term is right.
-    let leader = leaders(answers)
+    let leader = leaders(responses)
         .filter(|(_, replica)| replica.shard == shard.0)
         .max_by_key(|(_, replica)| replica.term);
     let last_log = leader.map_or(0, |(_, replica)| replica.last_log);
     let replicas = placement.replicas(shard).iter().map(|(id, node)| {
-        let known = answers
+        let known = responses
             .get(node)
             .and_then(Option::as_ref)
             .and_then(|status| {
@@ -112,9 +112,9 @@ fn shard_status(placement: &Placement, shard: ShardId, answers: &Answers) -> Sha
     }
 }
 
-fn queues(answers: &Answers) -> Queues {
+fn queues(responses: &Answers) -> Queues {
     let mut queues = Queues::default();
-    for (_, replica) in leaders(answers) {
+    for (_, replica) in leaders(responses) {
         queues.entries += replica.queued_entries;
         queues.bytes += replica.queued_bytes;
         queues.oldest_ms = queues.oldest_ms.max(replica.oldest_ms);

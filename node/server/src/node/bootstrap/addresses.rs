@@ -11,7 +11,7 @@
 //!
 //! # Nodes that have missed something
 //!
-//! A node that was off or cut off may know only nodes that have left since, and refuses the present ones. A founder's host may
+//! A node that was off or cut off may know only nodes that have left since, and rejects the present ones. A founder's host may
 //! start again with an empty disk, and would create a second cluster. So a running node goes on introducing itself at each
 //! address where it reaches no node of its cluster: those of silent nodes, and the founding addresses. A node that was called by
 //! one with a newer state asks that one for it. Such a state only helps to find the cluster: before a node deletes a replica or
@@ -59,23 +59,23 @@ impl Founding {
     }
 
     pub(super) async fn greet_at(&self, addresses: BTreeSet<String>) -> anyhow::Result<()> {
-        let answers = self.ask(addresses, ANSWER_WITHIN).await;
-        for (address, answer) in &answers {
-            match answer {
-                Ok(answer) => self.check_foreign(address, Some(&answer.cluster_id)),
+        let responses = self.ask(addresses, ANSWER_WITHIN).await;
+        for (address, response) in &responses {
+            match response {
+                Ok(response) => self.check_foreign(address, Some(&response.cluster_id)),
                 Err(FoundingError::Stranger { .. }) => self.check_foreign(address, None),
-                Err(FoundingError::NoConnection { .. } | FoundingError::Refused { .. }) => {}
+                Err(FoundingError::NoConnection { .. } | FoundingError::Rejected { .. }) => {}
             }
         }
-        let answers = answers.iter();
-        let answers =
-            answers.filter_map(|(address, answer)| Some((address, answer.as_ref().ok()?)));
-        for (address, answer) in answers.clone() {
-            round::check_copy(&self.introduction(), address, answer)?;
-            round::check_member(answer)?;
+        let responses = responses.iter();
+        let responses =
+            responses.filter_map(|(address, response)| Some((address, response.as_ref().ok()?)));
+        for (address, response) in responses.clone() {
+            round::check_copy(&self.introduction(), address, response)?;
+            round::check_member(response)?;
         }
-        for (address, answer) in answers {
-            self.hear(address, answer)?;
+        for (address, response) in responses {
+            self.hear(address, response)?;
         }
         Ok(())
     }
@@ -89,7 +89,7 @@ impl Founding {
         &self,
         lost: watch::Receiver<BTreeSet<NodeId>>,
     ) -> anyhow::Result<()> {
-        static REFUSED: Throttle = Throttle::new();
+        static REJECTED: Throttle = Throttle::new();
         while !self.context.placement().has_left(self.context.me) {
             tokio::time::sleep(ROUND).await;
             self.report_foreign();
@@ -97,8 +97,8 @@ impl Founding {
             match self.greet_at(silent).await {
                 Err(error) if error.is::<storage::Error>() => return Err(error),
                 Err(error) => {
-                    if REFUSED.count().is_some() {
-                        tracing::warn!(%error, "another node refuses this one");
+                    if REJECTED.count().is_some() {
+                        tracing::warn!(%error, "another node rejects this one");
                     }
                 }
                 Ok(()) => {}
@@ -116,20 +116,20 @@ impl Founding {
     ///
     /// # Errors
     /// [`storage::Error::Corrupt`] when the other node knows that this node's store is an old copy.
-    fn hear(&self, address: &str, answer: &Introduction) -> anyhow::Result<()> {
+    fn hear(&self, address: &str, response: &Introduction) -> anyhow::Result<()> {
         let cluster = |plan: &Option<Plan>| plan.as_ref().map(|plan| plan.cluster_id.clone());
-        if cluster(&answer.plan) != cluster(&self.plan.borrow()) {
+        if cluster(&response.plan) != cluster(&self.plan.borrow()) {
             return Ok(());
         }
-        if let Some(newer) = &answer.cluster {
+        if let Some(newer) = &response.cluster {
             self.context.learn(newer);
         }
-        let node = answer.node.clone().unwrap_or_default();
+        let node = response.node.clone().unwrap_or_default();
         let id = NodeId::parse(&node.id).ok();
         let Some(id) = id.filter(|id| self.is_of_this_cluster(*id)) else {
             return Ok(());
         };
-        if let Err(reason) = round::check_versions(answer) {
+        if let Err(reason) = round::check_versions(response) {
             tracing::warn!(
                 address,
                 reason,
@@ -138,7 +138,7 @@ impl Founding {
         }
         self.context
             .ages
-            .check_own(answer.remembered.unwrap_or_default())?;
+            .check_own(response.known_sync_count.unwrap_or_default())?;
         self.note(id, node.peer_address);
         Ok(())
     }

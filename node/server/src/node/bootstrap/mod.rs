@@ -37,7 +37,7 @@ use roost_cluster::peer::server::Doorkeeper;
 use roost_cluster::rocks::crash_points;
 use roost_cluster::tls::cluster::Trust;
 use roost_proto::peer::Introduction;
-use roost_proto::storage::{ClusterState, KeptIdentity, NodeRecord, Plan, StoreAge};
+use roost_proto::storage::{ClusterState, IdentityFile, NodeRecord, Plan, SyncCount};
 use roost_state::storage::keys::Key;
 use roost_state::storage::{Batch, value};
 use roost_state::{placement, storage};
@@ -63,7 +63,7 @@ pub(crate) struct Founding {
     /// This node's settings for TLS with other nodes.
     pub(crate) trust: Trust,
     /// The identity from the file beside the store, if the node has belonged to a cluster.
-    kept: Option<KeptIdentity>,
+    kept: Option<IdentityFile>,
     plan: watch::Sender<Option<Plan>>,
     admin_token: Mutex<Option<AdminToken>>,
     /// The addresses that other nodes of this cluster have announced since this process started; at most one per node.
@@ -81,7 +81,7 @@ impl Founding {
     /// A disk that cannot be read or written, or whose format is unknown.
     pub(crate) fn load(
         context: Arc<NodeContext>,
-        kept: Option<KeptIdentity>,
+        kept: Option<IdentityFile>,
     ) -> anyhow::Result<Arc<Self>> {
         let data_dir = &context.config.data_dir;
         let plan: Option<Plan> = value::get(&*context.store, &Key::Plan)?;
@@ -116,7 +116,7 @@ impl Founding {
         };
         // The sync counts that the other nodes had at their last start, as last received from the meta shard.
         for (id, node) in context.placement().nodes() {
-            if let Some(age) = node.store_age {
+            if let Some(age) = node.sync_count {
                 context.ages.note(*id, age);
             }
         }
@@ -147,9 +147,9 @@ impl Founding {
         placement.nodes().contains_key(&node) && !placement.has_left(node)
     }
 
-    fn remembered_of(&self, id: NodeId, asker: &NodeRecord) -> Option<StoreAge> {
-        if let Err(reason) = self.context.ages.check(id, asker.store_age?) {
-            tracing::error!(node = %id, reason, "a node is refused");
+    fn remembered_of(&self, id: NodeId, asker: &NodeRecord) -> Option<SyncCount> {
+        if let Err(reason) = self.context.ages.check(id, asker.sync_count?) {
+            tracing::error!(node = %id, reason, "a node is rejected");
         }
         Some(self.context.ages.remembered(id))
     }
@@ -200,8 +200,8 @@ impl Founding {
             }
             let caller = self.caller.lock().clone();
             let contacts: BTreeSet<String> = self.founders().into_iter().chain(caller).collect();
-            let answers = self.ask(contacts, ANSWER_WITHIN).await;
-            let round = match round::judge(&self.introduction(), answers)? {
+            let responses = self.ask(contacts, ANSWER_WITHIN).await;
+            let round = match round::judge(&self.introduction(), responses)? {
                 Round::Create(nodes) => match self.doubt(began.elapsed()) {
                     Some(why) => Round::Wait(why),
                     None => Round::Create(nodes),
@@ -285,8 +285,8 @@ impl Founding {
     ) -> Vec<(String, Result<Introduction, FoundingError>)> {
         let asked = addresses.into_iter().map(|address| async move {
             let tls = &self.trust.client;
-            let answer = grpc::introduce(tls, &address, limit, self.introduction()).await;
-            (address, answer)
+            let response = grpc::introduce(tls, &address, limit, self.introduction()).await;
+            (address, response)
         });
         futures::future::join_all(asked).await
     }
@@ -409,8 +409,8 @@ impl Doorkeeper for Founding {
     fn check_stores(
         &self,
         node: NodeId,
-        opened: StoreAge,
-        remembered: StoreAge,
+        opened: SyncCount,
+        remembered: SyncCount,
     ) -> Result<(), String> {
         let ages = &self.context.ages;
         ages.check(node, opened)?;
@@ -433,7 +433,7 @@ impl Doorkeeper for Founding {
             *self.caller.lock() = Some(record.peer_address.clone());
         }
         if self.is_of_this_cluster(node) {
-            introduction.remembered = self.remembered_of(node, &record);
+            introduction.known_sync_count = self.remembered_of(node, &record);
             self.note(node, record.peer_address);
             if let Some(token) = &*self.admin_token.lock() {
                 let changed = self.context.placement().admin_token.clone();

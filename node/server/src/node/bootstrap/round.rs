@@ -35,25 +35,27 @@ pub(super) struct Joined {
 /// Settings that can never match, a copied data directory, or another cluster than the one that this node belonged to.
 pub(super) fn judge(
     mine: &Introduction,
-    answers: Vec<(String, Result<Introduction, FoundingError>)>,
+    responses: Vec<(String, Result<Introduction, FoundingError>)>,
 ) -> anyhow::Result<Round> {
     let answered = || {
-        let answers = answers.iter();
-        answers.filter_map(|(address, answer)| Some((address, answer.as_ref().ok()?)))
+        let responses = responses.iter();
+        responses.filter_map(|(address, response)| Some((address, response.as_ref().ok()?)))
     };
-    for (address, answer) in answered() {
-        check_copy(mine, address, answer)?;
-        if let Err(reason) = check_versions(answer) {
+    for (address, response) in answered() {
+        check_copy(mine, address, response)?;
+        if let Err(reason) = check_versions(response) {
             return wait(format!("the node at {address}: {reason}"));
         }
     }
-    let members = answered().filter(|(_, answer)| answer.plan.is_some());
+    let members = answered().filter(|(_, response)| response.plan.is_some());
     // A node that does not know this one yet may answer beside one that does.
-    if let Some((address, answer)) = members.max_by_key(|(_, answer)| answer.cluster.is_some()) {
-        return join(mine, address, answer);
+    if let Some((address, response)) =
+        members.max_by_key(|(_, response)| response.cluster.is_some())
+    {
+        return join(mine, address, response);
     }
-    let refuses = |answer: &Result<_, _>| matches!(answer, Err(FoundingError::Stranger { .. }));
-    if let Some((address, _)) = answers.iter().find(|(_, answer)| refuses(answer)) {
+    let rejects = |response: &Result<_, _>| matches!(response, Err(FoundingError::Stranger { .. }));
+    if let Some((address, _)) = responses.iter().find(|(_, response)| rejects(response)) {
         return wait(format!(
             "the node at {address} has another token in cluster.tokens"
         ));
@@ -73,10 +75,10 @@ pub(super) fn judge(
              belongs to a cluster and answers",
         );
     }
-    let mut founders = answers;
+    let mut founders = responses;
     founders.retain(|(address, _)| mine.initial_nodes.contains(address));
-    for (address, answer) in &founders {
-        if let Err(reason) = check_founder(mine, answer.as_ref().ok()) {
+    for (address, response) in &founders {
+        if let Err(reason) = check_founder(mine, response.as_ref().ok()) {
             return wait(format!("the node at {address} {reason}"));
         }
     }
@@ -84,7 +86,7 @@ pub(super) fn judge(
         mine,
         founders
             .into_iter()
-            .filter_map(|(_, answer)| answer.ok()?.node),
+            .filter_map(|(_, response)| response.ok()?.node),
     )
 }
 
@@ -93,8 +95,8 @@ fn wait(why: impl Into<String>) -> anyhow::Result<Round> {
 }
 
 /// A cluster exists, and the node at `address` belongs to it.
-fn join(mine: &Introduction, address: &str, answer: &Introduction) -> anyhow::Result<Round> {
-    let Some(plan) = answer.plan.clone() else {
+fn join(mine: &Introduction, address: &str, response: &Introduction) -> anyhow::Result<Round> {
+    let Some(plan) = response.plan.clone() else {
         bail!("the node at {address} belongs to no cluster");
     };
     let theirs = &plan.cluster_id;
@@ -104,26 +106,26 @@ fn join(mine: &Introduction, address: &str, answer: &Introduction) -> anyhow::Re
             mine.cluster_id
         );
     }
-    check_member(answer)?;
+    check_member(response)?;
     settings_of(mine).check_fixed(plan.shards, plan.replication_factor)?;
-    match &answer.cluster {
+    match &response.cluster {
         Some(cluster) => Ok(Round::Join(Box::new(Joined {
-            token: AdminToken::parse(&answer.admin_token)?,
+            token: AdminToken::parse(&response.admin_token)?,
             cluster: cluster.clone(),
             plan,
         }))),
         None => wait(format!(
             "the node joins cluster {theirs}: {}",
-            answer.waits_for
+            response.waits_for
         )),
     }
 }
 
 /// # Errors
 /// This node has left the cluster of the node that gave this answer.
-pub(super) fn check_member(answer: &Introduction) -> anyhow::Result<()> {
+pub(super) fn check_member(response: &Introduction) -> anyhow::Result<()> {
     anyhow::ensure!(
-        !answer.has_left,
+        !response.has_left,
         "this node has left its cluster, or its disk counts as lost, so the cluster never admits it again; delete its data \
          directory to let it join as a new node"
     );
@@ -134,17 +136,17 @@ pub(super) fn check_member(answer: &Introduction) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// What is in the way, as the rest of a sentence about that node.
-fn check_founder(mine: &Introduction, answer: Option<&Introduction>) -> Result<(), String> {
-    let answer = answer.ok_or("does not answer")?;
+fn check_founder(mine: &Introduction, response: Option<&Introduction>) -> Result<(), String> {
+    let response = response.ok_or("does not answer")?;
     // The data directory of that node may be all that is left of its cluster.
-    if !answer.cluster_id.is_empty() {
+    if !response.cluster_id.is_empty() {
         return Err(format!(
             "belongs to cluster {} and has lost its store; no new cluster is created with it",
-            answer.cluster_id
+            response.cluster_id
         ));
     }
     let settings = |of: &Introduction| (settings_of(of).founding(), of.initial_nodes.clone());
-    if settings(answer) == settings(mine) {
+    if settings(response) == settings(mine) {
         Ok(())
     } else {
         Err(
@@ -187,9 +189,9 @@ fn id_of(introduction: &Introduction) -> &str {
 pub(super) fn check_copy(
     mine: &Introduction,
     address: &str,
-    answer: &Introduction,
+    response: &Introduction,
 ) -> anyhow::Result<()> {
-    if id_of(answer) == id_of(mine) && answer.instance != mine.instance {
+    if id_of(response) == id_of(mine) && response.instance != mine.instance {
         bail!(
             "the node at {address} runs on a copy of this data directory; each node needs its own"
         );

@@ -111,7 +111,7 @@ async fn a_founder_with_an_empty_disk_joins_the_cluster_that_looks_for_it() {
     assert_eq!(joined.unwrap().cluster_id, plan.cluster_id);
 }
 
-/// A node was off while all nodes that it knew were replaced. It refused the present ones, and never found its cluster again.
+/// A node was off while all nodes that it knew were replaced. It rejected the present ones, and never found its cluster again.
 #[tokio::test]
 async fn a_node_that_knows_only_past_nodes_learns_of_the_present_ones() {
     let (away, past, present) = (Node::start(), Node::start(), Node::start());

@@ -98,7 +98,7 @@ impl Moves {
         // the move continues with another one.
         let must_wait = placement
             .move_of(shard)
-            .is_some_and(|known| known.to != local.replica || known.withdrawn);
+            .is_some_and(|known| known.to != local.replica || known.cancelled);
         if must_wait || !placement.needs(shard, ReplicaId(local.replica)) {
             return Ok(());
         }
@@ -110,14 +110,14 @@ impl Moves {
             store: self.store_id(),
         };
         let command = command::Command::StartMove(ask);
-        let answer = self.router.propose(ShardId::META, command, META_WITHIN);
-        match answer.await.map(|outcome| outcome.outcome) {
+        let response = self.router.propose(ShardId::META, command, META_WITHIN);
+        match response.await.map(|outcome| outcome.outcome) {
             Ok(Some(outcome::Outcome::Move(ordered))) => {
                 tracing::info!(%shard, old = local.replica, new = ordered.to, "a replica will be replaced");
             }
             // The next round asks again.
             Ok(other) => {
-                tracing::warn!(%shard, ?other, "the meta shard refuses to replace a replica")
+                tracing::warn!(%shard, ?other, "the meta shard rejects to replace a replica")
             }
             Err(error) => {
                 tracing::warn!(%shard, %error, "cannot ask the meta shard to replace a replica");
@@ -134,7 +134,7 @@ impl Moves {
         let is_known = rows.iter().any(|row| row.replica == order.to);
         // A replica of the same shard that moved away earlier must be closed first.
         let is_free = self.router.replicas.get(ShardId(order.shard)).is_none();
-        (is_mine && !is_known && is_free && !order.withdrawn)
+        (is_mine && !is_known && is_free && !order.cancelled)
             .then(|| local_replicas::active(order.shard, order.to))
     }
 
@@ -274,10 +274,10 @@ async fn give_way(router: &Router, order: &Move, late: ReplicaId) -> bool {
         store: order.store,
     };
     let command = command::Command::StartMove(start);
-    let answer = router.propose(ShardId::META, command, META_WITHIN).await;
+    let response = router.propose(ShardId::META, command, META_WITHIN).await;
     let (shard, to) = (ShardId(order.shard), order.to);
     let gives_way = matches!(
-        answer.map(|outcome| outcome.outcome),
+        response.map(|outcome| outcome.outcome),
         Ok(Some(outcome::Outcome::Move(_)))
     );
     tracing::info!(%shard, old = %late, new = to, gives_way, "a silent copy without a vote gives way to a new one");
@@ -297,7 +297,7 @@ fn wanted(
         return (settled(placed.to_vec()), false);
     };
     let (from, to) = (ReplicaId(order.from), ReplicaId(order.to));
-    if !order.withdrawn || voters.contains(&to) {
+    if !order.cancelled || voters.contains(&to) {
         let copies = Copies {
             all: moved(placed, order),
             new: Some(to),
@@ -334,8 +334,8 @@ async fn finish(router: &Router, order: &Move, withdrawn: bool) {
         shard: order.shard,
         from: order.from,
         to: order.to,
-        withdrawn,
-        was_cancelled: order.withdrawn,
+        cancelled: withdrawn,
+        was_cancelled: order.cancelled,
     };
     let command = command::Command::FinishMove(finish);
     let finished = router.propose(ShardId::META, command, META_WITHIN);

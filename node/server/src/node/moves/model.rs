@@ -19,8 +19,8 @@ use roost_cluster::controller::rebalance;
 use roost_cluster::controller::rebalance::Survey;
 use roost_cluster::raft::Members;
 use roost_proto::storage::{
-    CancelMove, ClusterState, Command, NodeRecord, RecoverShard, ReplicaPlacement, SetStanding,
-    Standing, StoreAge,
+    CancelMove, ClusterState, Command, NodeRecord, NodeState, RecoverShard, ReplicaPlacement,
+    SetNodeState, SyncCount,
 };
 use roost_state::placement::planner;
 use roost_state::{meta, placement};
@@ -110,9 +110,9 @@ impl World {
             id: node(number).to_string(),
             name: number.to_string(),
             peer_address: number.to_string(),
-            store_age: Some(StoreAge {
+            sync_count: Some(SyncCount {
                 store: 1,
-                ..StoreAge::default()
+                ..SyncCount::default()
             }),
             ..NodeRecord::default()
         };
@@ -162,7 +162,7 @@ impl World {
         let command = Command {
             command: Some(command),
         };
-        // A refusal changes nothing, as in the cluster.
+        // A rejection changes nothing, as in the cluster.
         let _ = meta::dispatch(&mut self.cluster, &command, 0);
     }
 
@@ -316,12 +316,12 @@ impl World {
             next.push(world);
         }
         for node in self.stores.keys() {
-            let standing = self.placement().standing(*node);
-            let to = match standing {
-                Some(Standing::Serving) => Standing::Leaving,
-                _ => Standing::Serving,
+            let state = self.placement().standing(*node);
+            let to = match state {
+                Some(NodeState::Serving) => NodeState::Leaving,
+                _ => NodeState::Serving,
             };
-            if self.faults.orders > 0 && standing != Some(Standing::Lost) {
+            if self.faults.orders > 0 && state != Some(NodeState::Lost) {
                 let mut world = self.clone();
                 world.faults.orders -= 1;
                 world.set(*node, to);
@@ -360,11 +360,11 @@ impl World {
         }
     }
 
-    fn set(&mut self, node: NodeId, standing: Standing) {
-        self.apply(command::Command::SetStanding(SetStanding {
+    fn set(&mut self, node: NodeId, state: NodeState) {
+        self.apply(command::Command::SetNodeState(SetNodeState {
             node: node.to_string(),
-            standing: standing.into(),
-            ..SetStanding::default()
+            state: state.into(),
+            ..SetNodeState::default()
         }));
     }
 
@@ -381,7 +381,7 @@ impl World {
         }
         self.stores.insert(node, returns.then_some(2));
         if !returns {
-            self.set(node, Standing::Lost);
+            self.set(node, NodeState::Lost);
         }
     }
 
@@ -411,7 +411,7 @@ impl World {
         let mut here = self.replicas.values().filter(|known| known.0 == me);
         let is_free = here.all(|known| matches!(known.1, Data::Lost | Data::Deleted));
         let is_mine = order.node == me.to_string() && order.store == store;
-        if is_mine && is_free && !order.withdrawn && !self.replicas.contains_key(&order.to) {
+        if is_mine && is_free && !order.cancelled && !self.replicas.contains_key(&order.to) {
             self.replicas.insert(order.to, (me, Data::Empty));
         }
     }
@@ -447,7 +447,7 @@ impl World {
         let Some(lost) = placed.chain(ordered).find(is_lost) else {
             return;
         };
-        if order.is_some_and(|known| known.to != lost || known.withdrawn) {
+        if order.is_some_and(|known| known.to != lost || known.cancelled) {
             return;
         }
         self.apply(command::Command::StartMove(StartMove {
@@ -480,7 +480,7 @@ impl World {
                 from: order.from,
                 to: order.to,
                 withdrawn,
-                was_cancelled: order.withdrawn,
+                was_cancelled: order.cancelled,
             });
             if order.is_some() || !self.has_shape(&copies.all) {
                 self.aim = Some(Aim { copies, order });
@@ -567,7 +567,7 @@ impl World {
                 shard: SHARD.0,
                 from: report.from,
                 to: report.to,
-                withdrawn: report.withdrawn,
+                cancelled: report.withdrawn,
                 was_cancelled: report.was_cancelled,
             }));
         }

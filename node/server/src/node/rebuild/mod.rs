@@ -20,7 +20,7 @@ use roost_base::failpoints::Break;
 use roost_base::types::{NodeId, ReplicaId, ShardId};
 use roost_cluster::context::Placement;
 use roost_cluster::rocks::{Options, RocksStore, corruption};
-use roost_proto::storage::{KeptIdentity, LocalReplica, NodeIdentity, ReplicaState};
+use roost_proto::storage::{IdentityFile, LocalReplica, NodeIdentity, ReplicaState};
 use roost_state::storage;
 use roost_state::storage::keys::Key;
 use roost_state::storage::{Store, value};
@@ -39,7 +39,7 @@ const ASIDE_MAX: usize = 4;
 pub(crate) fn open(
     config: &Config,
     open_files_max: usize,
-) -> anyhow::Result<(Arc<dyn Store>, Option<KeptIdentity>)> {
+) -> anyhow::Result<(Arc<dyn Store>, Option<IdentityFile>)> {
     let kept = identity::read(&config.data_dir)?;
     let path = store_path(config);
     let options = store_options(config, open_files_max);

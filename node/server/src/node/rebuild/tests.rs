@@ -198,7 +198,7 @@ fn a_crash_at_any_step_of_setting_aside_ends_before_or_after_it() {
 }
 
 /// Goal: a damaged store is set aside only if other nodes can replace it, and the cluster as it is now decides that. It was once
-/// decided by the number of copies at the cluster's creation. Method: the only node of a cluster refuses to start with a damaged
+/// decided by the number of copies at the cluster's creation. Method: the only node of a cluster rejects to start with a damaged
 /// store. The damage is repaired, the cluster grows, and the next damaged store is set aside.
 #[tokio::test]
 async fn a_damaged_store_is_set_aside_once_others_can_replace_it() {
@@ -217,8 +217,8 @@ async fn a_damaged_store_is_set_aside_once_others_can_replace_it() {
     founding.adopt(alone.unwrap(), None, token()).unwrap();
     drop(founding);
     corruption::condemn(&store_path(&config), "for a test");
-    let refused = open(&config, OPEN_FILES_MAX).err().unwrap().to_string();
-    assert!(refused.contains("nothing is changed"), "{refused}");
+    let rejected = open(&config, OPEN_FILES_MAX).err().unwrap().to_string();
+    assert!(rejected.contains("nothing is changed"), "{rejected}");
     fs::remove_file(store_path(&config).join("DAMAGED")).unwrap();
 
     let founding = start();
@@ -269,7 +269,7 @@ fn a_crash_while_the_old_store_is_deleted_is_followed_by_its_deletion() {
 
 /// Goal: a node that is damaged again before its rebuild has ended starts another rebuild under the same id, and no
 /// store is deleted. Method: each new store is damaged, until the maximum of stores set aside is reached. The next
-/// start is refused and changes nothing.
+/// start is rejected and changes nothing.
 #[test]
 fn a_store_that_is_damaged_during_its_rebuild_is_set_aside_too() {
     let damaged = Damaged::new();
@@ -296,8 +296,8 @@ fn a_store_that_is_damaged_during_its_rebuild_is_set_aside_too() {
     assert_eq!(stores.len(), ASIDE_MAX);
     let before = contents(damaged.dir.path());
     for _ in 0..2 {
-        let refused = open(&config, OPEN_FILES_MAX).err().unwrap().to_string();
-        assert!(refused.contains("4 stores were set aside"), "{refused}");
+        let rejected = open(&config, OPEN_FILES_MAX).err().unwrap().to_string();
+        assert!(rejected.contains("4 stores were set aside"), "{rejected}");
         assert!(contents(damaged.dir.path()) == before);
     }
     assert!(delete_aside(damaged.dir.path()).unwrap());

@@ -38,7 +38,7 @@ use super::{replica_equality, shard_agreement};
 /// The founding nodes. Each shard has a replica on as many nodes.
 pub(super) const NODES: usize = 3;
 pub(super) const SHARDS: u32 = 4;
-/// Larger bodies are refused permanently.
+/// Larger bodies are rejected permanently.
 pub(super) const BODY_BYTES_MAX: usize = 1024;
 /// The most that a correct clock may be ahead.
 pub(super) const CLOCK_ERROR_MAX_MS: u64 = 2_000;
@@ -52,7 +52,7 @@ const COLLECT: Duration = Duration::from_secs(2);
 pub(super) const REPLACE_AFTER: Duration = Duration::from_secs(20);
 /// Time limit for a node to join.
 const JOIN_WITHIN: Duration = Duration::from_secs(10);
-/// Pause after a refusal to let it join.
+/// Pause after a rejection to let it join.
 const JOIN_AGAIN: Duration = Duration::from_millis(200);
 
 /// The cluster. Nodes are numbered from 0.
@@ -131,7 +131,7 @@ impl Cluster {
         let join = JoinNode {
             node: Some(record(id)),
         };
-        // Refused until the plan is recorded.
+        // Rejected until the plan is recorded.
         loop {
             let command = command::Command::JoinNode(join.clone());
             let joined = router.propose(ShardId::META, command, JOIN_WITHIN).await;
@@ -577,7 +577,7 @@ fn config(id: NodeId) -> Config {
     config.cluster.replace_after_ms = REPLACE_AFTER.as_millis() as u64;
     config.queue.body_bytes_max = BODY_BYTES_MAX as u64;
     // Half as many heartbeats as usual: they are most of the work of a quiet cluster.
-    config.raft.election_ms = 400;
+    config.raft.election_timeout_ms = 400;
     config
 }
 

@@ -22,7 +22,7 @@ fn only_the_replica_that_differs_from_two_equal_ones_is_replaced() {
         for router in (0..NODES).filter_map(|number| cluster.router(number)) {
             let compare = |config: &mut Arc<_>| {
                 let config: &mut roost_base::config::Config = Arc::make_mut(config);
-                config.raft.compare_ms = ROUND.as_millis() as u64;
+                config.raft.consistency_check_interval_ms = ROUND.as_millis() as u64;
             };
             router.context.reloaded.send_modify(compare);
         }

@@ -12,7 +12,7 @@ use roost_chaos_tests::checker::group::{Group, Log};
 use roost_proto::storage::change_group::Action;
 use roost_proto::storage::{ChangeGroup, GroupEdit, command};
 use roost_proto::v1::{
-    Ack, Attach, Cursor, Entries, Hello, Kind, Ping, Send, SendAnswer, Status, client_frame,
+    Ack, Attach, Cursor, Entries, Hello, Kind, Ping, Send, SendResponse, Status, client_frame,
     server_frame,
 };
 use tokio::time::{Instant, sleep, sleep_until};
@@ -244,7 +244,7 @@ impl Person<'_> {
             heard = Instant::now();
             match frame {
                 server_frame::Frame::Entries(entries) => self.on_entries(&line, entries),
-                server_frame::Frame::Answer(answer) if !self.on_answer(&answer) => return,
+                server_frame::Frame::Send(response) if !self.on_answer(&response) => return,
                 server_frame::Frame::Goodbye(_) => return,
                 _ => {}
             }
@@ -273,21 +273,21 @@ impl Person<'_> {
         let Some(open) = &mut self.open else {
             return false;
         };
-        (open.chain, open.position) = (chain, position);
+        (open.producer_id, open.position) = (chain, position);
         line.say(client_frame::Frame::Send(open.clone()));
         self.circle.sent.set(self.circle.sent.get() + 1);
         true
     }
 
     /// False if the message must be sent again.
-    fn on_answer(&mut self, answer: &SendAnswer) -> bool {
-        if answer.error.as_ref().is_some_and(|error| error.retryable) {
+    fn on_answer(&mut self, response: &SendResponse) -> bool {
+        if response.error.as_ref().is_some_and(|error| error.retryable) {
             return false;
         }
         let (Some(open), Some(place), Status::Accepted | Status::Delivered) =
-            (self.open.take(), answer.place, answer.status())
+            (self.open.take(), response.message_ref, response.status())
         else {
-            self.circle.complain(&format!("refused: {answer:?}"));
+            self.circle.complain(&format!("rejected: {response:?}"));
             return false;
         };
         self.sent.insert(place.seq, open.id);

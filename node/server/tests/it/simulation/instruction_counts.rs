@@ -44,7 +44,7 @@ pub(super) async fn connect(stage: &Stage, node: usize, account: &Account) -> (L
             attach: Some(Attach::default()),
             ..Hello::default()
         };
-        // The node refuses the session while there is no leader yet.
+        // The node rejects the session while there is no leader yet.
         if let Some((line, welcome)) = client::connect(stage, node, account, hello).await {
             return (line, welcome.server_time_ms);
         }
@@ -56,7 +56,7 @@ pub(super) fn message(to: &str, position: u64, now_ms: u64) -> Said {
     Said::Send(Send {
         id: format!("m{position}"),
         to: to.to_owned(),
-        chain: 1,
+        producer_id: 1,
         position,
         kind: Kind::Text.into(),
         body: bytes::Bytes::from_static(&[7; 256]),
@@ -72,8 +72,8 @@ async fn send_all(line: &mut Line, to: &str, now_ms: u64) {
     let (mut next, mut delivered) = (PIPELINE + 1, 0);
     while delivered < MESSAGES {
         match line.next().await {
-            Some(Heard::Answer(answer)) => {
-                assert_eq!(answer.status(), Status::Accepted, "{answer:?}");
+            Some(Heard::Send(response)) => {
+                assert_eq!(response.status(), Status::Accepted, "{response:?}");
                 if next <= MESSAGES {
                     say(line, next);
                     next += 1;
@@ -104,7 +104,7 @@ async fn receive_all(line: &mut Line) {
                     cursor: Some(cursor),
                 }));
             }
-            Some(Heard::Ack(answer)) => acked = answer.cursor.expect("it is sound").seq,
+            Some(Heard::Ack(response)) => acked = response.cursor.expect("it is sound").seq,
             other => panic!("unexpected {other:?}"),
         }
     }

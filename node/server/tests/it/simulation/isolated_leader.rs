@@ -47,8 +47,8 @@ fn the_log_of_a_leader_without_a_majority_does_not_grow() {
         let callers = led.iter().map(async |(node, shard)| {
             let router = cluster.router(*node).expect("it runs");
             while Instant::now() < alone_until {
-                let answer = router.propose(*shard, message(), WITHIN).await;
-                assert!(answer.is_err(), "{answer:?}");
+                let response = router.propose(*shard, message(), WITHIN).await;
+                assert!(response.is_err(), "{response:?}");
             }
         });
         join_all(callers).await;
@@ -62,8 +62,8 @@ fn the_log_of_a_leader_without_a_majority_does_not_grow() {
         cluster.network.heal();
         let asked = led.iter().map(async |(node, shard)| {
             let router = cluster.router(*node).expect("it runs");
-            let answer = router.propose(*shard, message(), WITHIN).await;
-            assert!(answer.is_ok(), "{answer:?}");
+            let response = router.propose(*shard, message(), WITHIN).await;
+            assert!(response.is_ok(), "{response:?}");
         });
         join_all(asked).await;
     });

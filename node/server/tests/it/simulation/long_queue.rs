@@ -34,7 +34,7 @@ fn a_long_queue_comes_without_pauses() {
                 sender.say(message(&to.device.user, sent, now_ms));
             }
             match sender.next().await {
-                Some(Heard::Answer(answer)) => assert_eq!(answer.status(), Status::Accepted),
+                Some(Heard::Send(response)) => assert_eq!(response.status(), Status::Accepted),
                 other => panic!("unexpected {other:?}"),
             }
         }
@@ -47,7 +47,7 @@ fn a_long_queue_comes_without_pauses() {
                     Some(Heard::Entries(entries)) => {
                         received = entries.entries.last().expect("there are some").seq;
                     }
-                    Some(Heard::Ack(answer)) => acked = answer.cursor.expect("it is sound").seq,
+                    Some(Heard::Ack(response)) => acked = response.cursor.expect("it is sound").seq,
                     other => panic!("unexpected {other:?}"),
                 }
                 if said == acked && received > said {

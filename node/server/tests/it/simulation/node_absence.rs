@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use roost_base::types::{NodeId, ShardId};
 use roost_cluster::router::Router;
-use roost_proto::storage::{NodeRecord, Standing, StartMove, command};
+use roost_proto::storage::{NodeRecord, NodeState, StartMove, command};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::{Cluster, NODES, REPLACE_AFTER};
@@ -67,7 +67,7 @@ fn ask(cluster: &Cluster, router: &Router, number: usize) -> String {
     router.context.newcomers.ask(id, record)
 }
 
-/// Goal: no intact disk is refused while a shard needs it, and a shard without a majority takes no clients away from others. Found
+/// Goal: no intact disk is rejected while a shard needs it, and a shard without a majority takes no clients away from others. Found
 /// with two volumes that were not mounted: both disks counted as lost, and a third of the shards had no leader any more. Method:
 /// two of a shard's three nodes are down, and empty disks ask for their places. When one of them is down alone, its place is taken.
 #[test]
@@ -80,7 +80,7 @@ fn two_disks_that_are_not_mounted_are_not_given_up() {
             cluster.join(&router).await;
             move_to(cluster, &router, number).await;
         }
-        let standing = |number| router.placement().standing(cluster.id(number));
+        let state = |number| router.placement().standing(cluster.id(number));
         for number in NEW {
             cluster.crash(number, 0);
         }
@@ -97,7 +97,7 @@ fn two_disks_that_are_not_mounted_are_not_given_up() {
         for number in NEW {
             let why = ask(cluster, &router, number);
             assert!(why.contains("needs that disk"), "{why}");
-            assert_eq!(standing(number), Some(Standing::Serving));
+            assert_eq!(state(number), Some(NodeState::Serving));
         }
         let ready = cluster.router(0).expect("it runs").readiness();
         assert_eq!(ready, Ok(()), "the other shards need this node");
@@ -109,10 +109,10 @@ fn two_disks_that_are_not_mounted_are_not_given_up() {
         cluster.crash(NEW[0], 0);
         until("the disk is given up", || {
             ask(cluster, &router, NEW[0]);
-            standing(NEW[0]) == Some(Standing::Lost)
+            state(NEW[0]) == Some(NodeState::Lost)
         })
         .await;
-        assert_eq!(standing(NEW[1]), Some(Standing::Serving));
+        assert_eq!(state(NEW[1]), Some(NodeState::Serving));
     });
 }
 

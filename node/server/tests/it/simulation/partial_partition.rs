@@ -54,19 +54,19 @@ async fn ask_all(cluster: &Cluster) -> Vec<(Duration, String)> {
     let pairs = (0..NODES).flat_map(|node| (0..SHARDS).map(move |shard| (node, shard)));
     let asked = pairs.map(async |(node, shard)| {
         let (router, asked) = (cluster.router(node).expect("it runs"), Instant::now());
-        let answer = router.propose(ShardId(shard), message(), LIMIT).await;
+        let response = router.propose(ShardId(shard), message(), LIMIT).await;
         let what = format!("node {node}, shard {shard}");
-        assert!(answer.is_ok(), "{what}: {answer:?}");
+        assert!(response.is_ok(), "{what}: {response:?}");
         (asked.elapsed(), what)
     });
     join_all(asked).await
 }
 
-/// A message to a user that does not exist. The shard's leader refuses it.
+/// A message to a user that does not exist. The shard's leader rejects it.
 pub(super) fn message() -> Command {
     let item = SendItem {
         id: "m1".to_owned(),
-        chain: 1,
+        producer_id: 1,
         position: 1,
         kind: Kind::Text.into(),
         ttl_ms: 1_000,

@@ -30,7 +30,7 @@ impl Marks {
         match receipt.status() {
             Status::Delivered => peer.delivered = peer.delivered.max(place),
             Status::Read => peer.read = peer.read.max(place),
-            Status::Expired => peer.expired.extend(receipt.exactly.iter().map(seqs)),
+            Status::Expired => peer.expired.extend(receipt.ranges.iter().map(seqs)),
             _ => return false,
         }
         true

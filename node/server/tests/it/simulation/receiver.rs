@@ -9,8 +9,8 @@ use rand::rngs::StdRng;
 use roost_chaos_tests::history::{ClientRun, Device, Digest, Event, Place};
 use roost_messaging::session::WINDOW_ENTRIES_MAX;
 use roost_proto::v1::{
-    Ack, AckAnswer, Attach, Code, Cursor, Entries, Entry, Epoch, Hello, Ping, Range, ReadAnswer,
-    ReadMark, ReceiptAck, Receipts, client_frame, server_frame,
+    Ack, AckResponse, Attach, Code, Cursor, Entries, Entry, Epoch, Hello, Ping, Range, ReadMark,
+    ReadResponse, ReceiptAck, Receipts, client_frame, server_frame,
 };
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -177,8 +177,8 @@ impl Listener<'_> {
             came = Instant::now();
             match frame {
                 Some(server_frame::Frame::Entries(entries)) => self.on_entries(run, &line, entries),
-                Some(server_frame::Frame::Ack(answer)) => self.on_ack(run, &line, &answer),
-                Some(server_frame::Frame::Read(answer)) => self.on_read(run, &answer),
+                Some(server_frame::Frame::Ack(response)) => self.on_ack(run, &line, &response),
+                Some(server_frame::Frame::Read(response)) => self.on_read(run, &response),
                 Some(server_frame::Frame::Receipts(receipts)) => {
                     self.on_receipts(&line, &receipts);
                 }
@@ -333,9 +333,9 @@ impl Listener<'_> {
         }
     }
 
-    fn on_ack(&mut self, run: &mut Run, line: &Line, answer: &AckAnswer) {
-        let lied = run.lie.is_some() && answer.cursor == run.lie;
-        let cursor = match (&answer.error, answer.cursor) {
+    fn on_ack(&mut self, run: &mut Run, line: &Line, response: &AckResponse) {
+        let lied = run.lie.is_some() && response.cursor == run.lie;
+        let cursor = match (&response.error, response.cursor) {
             (Some(error), _) if lied && error.code() == Code::BadCursor => {
                 run.lie = None;
                 return;
@@ -345,7 +345,7 @@ impl Listener<'_> {
                 run.acked = None;
                 return;
             }
-            _ => return self.complain(answer),
+            _ => return self.complain(response),
         };
         self.committed(run, cursor);
         if self.chance.random_bool(LIES) {
@@ -362,18 +362,18 @@ impl Listener<'_> {
         line.say(client_frame::Frame::Read(ReadMark {
             from: from.clone(),
             up_to: Some(cursor),
-            place: None,
+            message_ref: None,
         }));
     }
 
-    fn on_read(&mut self, run: &Run, answer: &ReadAnswer) {
-        match &answer.error {
+    fn on_read(&mut self, run: &Run, response: &ReadResponse) {
+        match &response.error {
             Some(error) if error.retryable => {}
-            Some(_) => self.complain(answer),
+            Some(_) => self.complain(response),
             None => self.stage.recorder.record(Event::ReadCommitted {
                 client: run.client,
-                from: answer.from.clone(),
-                cursor: place(answer.up_to.unwrap_or_default()),
+                from: response.from.clone(),
+                cursor: place(response.up_to.unwrap_or_default()),
             }),
         }
     }

@@ -129,7 +129,7 @@ pub(super) fn about(records: &[Record], violations: &[String], most: usize) -> V
         let id = match &record.event {
             Event::Sent { id, .. }
             | Event::Accepted { id, .. }
-            | Event::Refused { id, .. }
+            | Event::Rejected { id, .. }
             | Event::Delivered { id, .. }
             | Event::Ticked { id, .. } => id,
             Event::Fault { .. } => return true,

@@ -186,7 +186,7 @@ impl World {
                     user: user.to_owned(),
                     by_device: 1,
                     peer: peer.to_owned(),
-                    step: *[1, 1, 2, 2, 3, 4]
+                    action: *[1, 1, 2, 2, 3, 4]
                         .choose(&mut self.chance)
                         .expect("not empty"),
                 };
@@ -207,7 +207,7 @@ impl World {
         let (from, chain) = (self.owner(group)?, self.chance.random_range(1..u64::MAX));
         let item = SendItem {
             id: chain.to_string(),
-            chain,
+            producer_id: chain,
             position: 1,
             kind: Kind::Text.into(),
             sent_at_ms: self.now_ms,

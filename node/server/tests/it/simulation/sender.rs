@@ -9,7 +9,7 @@ use std::time::Duration;
 use rand::Rng as _;
 use rand::rngs::StdRng;
 use roost_chaos_tests::history::{ClientRun, Digest, Event, Place, Tick};
-use roost_proto::v1::{Code, Hello, Kind, Send, SendAnswer, Status, client_frame, server_frame};
+use roost_proto::v1::{Code, Hello, Kind, Send, SendResponse, Status, client_frame, server_frame};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::client::{self, Account, Line, place};
@@ -79,7 +79,7 @@ struct Sent {
 enum State {
     Unanswered,
     Accepted(Place, Tick),
-    Refused,
+    Rejected,
 }
 
 /// What the client does next.
@@ -204,7 +204,7 @@ impl<'a> Sender<'a> {
         self.positions.clear();
         for sent in &mut self.sent {
             if sent.state == State::Unanswered {
-                sent.send.chain = self.chain;
+                sent.send.producer_id = self.chain;
                 sent.send.position = next(&mut self.positions, &sent.send.to);
             }
         }
@@ -282,14 +282,14 @@ impl<'a> Sender<'a> {
                 self.sent.len()
             ),
             to: to.clone(),
-            chain: self.chain,
+            producer_id: self.chain,
             position: next(&mut self.positions, to),
             kind: Kind::Data.into(),
             body: body.into(),
             sent_at_ms: made_ms,
             ttl_ms,
             urgent: false,
-            about: None,
+            relates_to: None,
             status_of: None,
             last_removal: None,
         }
@@ -311,7 +311,7 @@ impl<'a> Sender<'a> {
 
     fn on_frame(&mut self, line: &Line, frame: server_frame::Frame) -> Turn {
         match frame {
-            server_frame::Frame::Answer(answer) => self.on_answer(answer),
+            server_frame::Frame::Send(response) => self.on_answer(response),
             server_frame::Frame::Receipts(receipts) => {
                 if receipts.missed_up_to > 0 {
                     self.ask(line);
@@ -340,31 +340,31 @@ impl<'a> Sender<'a> {
         }
     }
 
-    fn on_answer(&mut self, answer: SendAnswer) -> Turn {
-        let (client, to, id) = (self.run, answer.to.clone(), answer.id.clone());
+    fn on_answer(&mut self, response: SendResponse) -> Turn {
+        let (client, to, id) = (self.run, response.to.clone(), response.id.clone());
         let Some(at) = self.find(&to, &id) else {
-            return self.complain(&answer);
+            return self.complain(&response);
         };
-        if let Some(error) = &answer.error {
-            self.stage.recorder.record(Event::Refused {
+        if let Some(error) = &response.error {
+            self.stage.recorder.record(Event::Rejected {
                 client,
                 to,
                 id,
                 code: error.code().as_str_name().to_owned(),
                 retryable: error.retryable,
             });
-            if error.code() == Code::UnknownChain {
+            if error.code() == Code::UnknownProducer {
                 self.open_chain();
             }
             // Messages sent after this one have a gap before them. A new session sends all of them again, in order.
             return if error.retryable {
                 Turn::HangUp
             } else {
-                self.sent[at].state = State::Refused;
+                self.sent[at].state = State::Rejected;
                 Turn::GoOn
             };
         }
-        let cursor = place(answer.place.expect("what is accepted has a place"));
+        let cursor = place(response.message_ref.expect("what is accepted has a place"));
         match self.sent[at].state {
             State::Accepted(..) => self.stage.saw("dedup hit"),
             _ => self.sent[at].state = State::Accepted(cursor, Tick::Accepted),
@@ -376,12 +376,12 @@ impl<'a> Sender<'a> {
             id,
             place: cursor,
         });
-        match answer.status() {
+        match response.status() {
             Status::Accepted => {}
             Status::Delivered => self.tick(at, Tick::Delivered),
             Status::Read => self.tick(at, Tick::Read),
             Status::Expired => self.tick(at, Tick::Expired),
-            _ => return self.complain(&answer),
+            _ => return self.complain(&response),
         }
         self.apply_marks();
         Turn::GoOn

@@ -46,10 +46,10 @@ pub(super) fn disagreements(shards: &[(&dyn Read, Home)]) -> Vec<String> {
         .filter(|(_, it)| accounts.contains(&it.user))
     {
         let peer = &it.user;
-        one.extend(it.sees.then(|| format!("{name} sees {peer}")));
-        one.extend(it.asks.then(|| format!("{name} asks {peer}")));
-        other.extend(it.is_seen.then(|| format!("{peer} sees {name}")));
-        other.extend(it.is_asked.then(|| format!("{peer} asks {name}")));
+        one.extend(it.is_subscribed.then(|| format!("{name} sees {peer}")));
+        one.extend(it.is_pending_out.then(|| format!("{name} asks {peer}")));
+        other.extend(it.is_subscriber.then(|| format!("{peer} sees {name}")));
+        other.extend(it.is_pending_in.then(|| format!("{peer} asks {name}")));
     }
     let only = one.symmetric_difference(&other);
     only.map(|fact| format!("only one shard has: {fact}"))

@@ -143,11 +143,11 @@ impl Survey {
             let is_lost = |copy: &(_, usize)| self.is_lost(copy.1);
             let is_silent = |copy: &(_, usize)| self.nodes[copy.1].contact != Contact::Answers;
             let has_majority = keeps_majority(&copies, is_lost);
-            let answers = keeps_majority(&copies, |copy| is_lost(copy) || is_silent(copy));
+            let responses = keeps_majority(&copies, |copy| is_lost(copy) || is_silent(copy));
             self.shards.push(Copies {
                 shard: shard.shard,
                 has_majority,
-                answers,
+                answers: responses,
                 copies,
                 is_moving: false,
             });

@@ -37,9 +37,9 @@ impl Survey {
         if !has_majority {
             return None;
         }
-        let on = |standing| {
+        let on = |state| {
             let mut copies = copies.iter();
-            copies.position(|copy| self.nodes[copy.1].standing == standing)
+            copies.position(|copy| self.nodes[copy.1].standing == state)
         };
         let need = |reason, copy| Need {
             reason,
@@ -142,10 +142,10 @@ impl Survey {
             shard,
             copies,
             is_moving,
-            answers,
+            answers: responses,
             ..
         } = &self.shards[shard];
-        if *is_moving || !answers {
+        if *is_moving || !responses {
             return None;
         }
         let fewest = self.fewest_in_zone(&staying)?;

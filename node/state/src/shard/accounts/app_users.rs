@@ -6,11 +6,11 @@
 use roost_base::types::APP_USER;
 use roost_proto::accounts::Profile;
 use roost_proto::storage::{AddAppUser, AddDevice, Outcome, TokenDevice, UsedToken, User, outcome};
-use roost_proto::v1::{Code, Error as Refusal};
+use roost_proto::v1::{Code, Error as Rejection};
 
 use super::{devices, lifecycle, settings};
 use crate::shard::engine::apply_context::Step;
-use crate::shard::engine::rejection::{done, refusal, refused, refused_for, retry_later};
+use crate::shard::engine::rejection::{done, rejected, rejected_for, rejection, retry_later};
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
@@ -27,11 +27,11 @@ const USED_TOKENS_MAX: usize = 32;
 /// Creates the account if there is none, adds the device if there is one, and sets the user's name.
 pub(crate) fn add(step: &mut Step<'_, '_>, add: &AddAppUser) -> Result<Outcome, Error> {
     if !add.user.starts_with(APP_USER) {
-        return Ok(refused(Code::Invalid, "this is no user of the app"));
+        return Ok(rejected(Code::Invalid, "this is no user of the app"));
     }
     let user = match lifecycle::open(step, &add.user)? {
         Ok(user) => user,
-        Err(refused) => return Ok(refused),
+        Err(rejected) => return Ok(rejected),
     };
     let outcome = match &add.device {
         Some(device) => match log_in(step, &add.user, user, device)? {
@@ -53,13 +53,13 @@ pub(crate) fn add(step: &mut Step<'_, '_>, add: &AddAppUser) -> Result<Outcome, 
 ///
 /// # Errors
 /// `UNAUTHENTICATED` if the token has expired, or lives too long.
-pub fn check_expiry(expires_ms: u64, now_ms: u64) -> Result<(), Refusal> {
+pub fn check_expiry(expires_ms: u64, now_ms: u64) -> Result<(), Rejection> {
     let why = match expires_ms.saturating_sub(now_ms) {
         0 => "the token has expired",
         left_ms if left_ms <= TOKEN_LIFE_MAX_MS + BACKEND_AHEAD_MS => return Ok(()),
         _ => "the token lives for more than 10 minutes, so it needs the claim `iat`",
     };
-    Err(refusal(Code::Unauthenticated, why))
+    Err(rejection(Code::Unauthenticated, why))
 }
 
 /// Adds the device of a token. The inner error is the answer to a token that changes nothing.
@@ -70,10 +70,10 @@ fn log_in(
     new: &TokenDevice,
 ) -> Result<Result<Outcome, Outcome>, Error> {
     if user.suspended {
-        return Ok(Err(refused(Code::Suspended, "the account is suspended")));
+        return Ok(Err(rejected(Code::Suspended, "the account is suspended")));
     }
-    if let Err(refusal) = check_expiry(new.expires_ms, step.clients_now()) {
-        return Ok(Err(refused_for(refusal)));
+    if let Err(rejection) = check_expiry(new.expires_ms, step.clients_now()) {
+        return Ok(Err(rejected_for(rejection)));
     }
     let now_ms = step.now();
     let mut used = settings::row(step, name)?.used_tokens;
@@ -83,11 +83,11 @@ fn log_in(
     if let Some(before) = used.iter().find(|it| it.token_hash == new.token_hash) {
         let why = "the token has added another device already; each login needs a new token";
         let same = known.filter(|_| before.key_hash == new.key_hash);
-        return Ok(Err(same.unwrap_or_else(|| refused(Code::Forbidden, why))));
+        return Ok(Err(same.unwrap_or_else(|| rejected(Code::Forbidden, why))));
     }
     if used.len() >= USED_TOKENS_MAX {
         let why = "this user has logged in too often in the last minutes";
-        return Ok(Err(refused_for(retry_later(Code::TooManyRequests, why))));
+        return Ok(Err(rejected_for(retry_later(Code::TooManyRequests, why))));
     }
     let add = AddDevice {
         user: name.to_owned(),
@@ -96,7 +96,7 @@ fn log_in(
         ..AddDevice::default()
     };
     let outcome = known.map_or_else(|| devices::admit(step, user, &add, true), Ok)?;
-    if let Some(outcome::Outcome::Refused(_)) = outcome.outcome {
+    if let Some(outcome::Outcome::Rejected(_)) = outcome.outcome {
         return Ok(Err(outcome));
     }
     used.push(UsedToken {

@@ -8,14 +8,14 @@ use std::mem::take;
 use roost_base::types::UserId;
 use roost_proto::accounts::Profile;
 use roost_proto::storage::{
-    AccountRow, Outcome, SetContact, SetProfile, Subscribe, SubscriptionStep, User,
+    AccountRow, Outcome, SetContact, SetProfile, Subscribe, SubscriptionChange, User,
 };
 use roost_proto::v1::{Code, Contact, Subscription};
 
 use super::settings;
 use crate::shard::engine::apply_context::Step;
 use crate::shard::engine::outbox;
-use crate::shard::engine::rejection::{done, refused};
+use crate::shard::engine::rejection::{done, rejected};
 use crate::shard::queue::notices;
 use crate::storage::Error;
 use crate::storage::keys::Key;
@@ -39,7 +39,7 @@ struct Change<'a> {
 pub(crate) fn set(step: &mut Step<'_, '_>, set: &SetContact) -> Result<Outcome, Error> {
     let mut change = match begin(step, &set.user, set.by_device, &set.peer)? {
         Ok(change) => change,
-        Err(refused) => return Ok(refused),
+        Err(rejected) => return Ok(rejected),
     };
     if !set.removed {
         let contact = &mut change.after;
@@ -57,10 +57,10 @@ pub(crate) fn set(step: &mut Step<'_, '_>, set: &SetContact) -> Result<Outcome, 
 
 /// Asks, allows or ends that one of two people sees when the other is online.
 pub(crate) fn subscribe(step: &mut Step<'_, '_>, subscribe: &Subscribe) -> Result<Outcome, Error> {
-    let (word, peer) = (subscribe.step(), &subscribe.peer);
+    let (word, peer) = (subscribe.action(), &subscribe.peer);
     let mut change = match begin(step, &subscribe.user, subscribe.by_device, peer)? {
         Ok(change) => change,
-        Err(refused) => return Ok(refused),
+        Err(rejected) => return Ok(rejected),
     };
     if say(&mut change.after, word) {
         end(step, change, &[word])
@@ -73,7 +73,7 @@ pub(crate) fn subscribe(step: &mut Step<'_, '_>, subscribe: &Subscribe) -> Resul
 pub(crate) fn hear(
     step: &mut Step<'_, '_>,
     name: &str,
-    said: &SubscriptionStep,
+    said: &SubscriptionChange,
 ) -> Result<bool, Error> {
     let peer = &said.from;
     if !step.owns(name) || !UserId::is_valid(peer) {
@@ -87,8 +87,8 @@ pub(crate) fn hear(
     }
     let before = contact(step, name, peer)?;
     let mut after = before.clone();
-    let word = said.step();
-    if word == Subscription::Subscribe && before.is_seen {
+    let word = said.action();
+    if word == Subscription::Subscribe && before.is_subscriber {
         // The person has forgotten the answer, or has a new account. Without room the person has to ask again.
         outbox::say(step, name, peer, &[Subscription::Subscribed])?;
         return Ok(true);
@@ -123,30 +123,30 @@ pub(crate) fn check(step: &mut Step<'_, '_>, name: &str, theirs: &Contact) -> Re
     }
     let own = contact(step, name, peer)?;
     let mut replies = Vec::new();
-    if theirs.sees && !own.is_seen {
+    if theirs.is_subscribed && !own.is_subscriber {
         replies.push(Subscription::Unsubscribed);
     }
     // If the user still asks, the check in the other direction repeats the request.
-    let is_stale = theirs.is_seen && !own.sees || theirs.is_asked;
-    if is_stale && !own.asks {
+    let is_stale = theirs.is_subscriber && !own.is_subscribed || theirs.is_pending_in;
+    if is_stale && !own.is_pending_out {
         replies.push(Subscription::Unsubscribe);
     }
     // Without room the entries keep differing until one of the two changes theirs.
     outbox::say(step, name, peer, &replies)?;
-    if !theirs.asks {
+    if !theirs.is_pending_out {
         return Ok(true);
     }
-    let request = SubscriptionStep {
+    let request = SubscriptionChange {
         from: peer.clone(),
-        step: Subscription::Subscribe.into(),
+        action: Subscription::Subscribe.into(),
     };
     hear(step, name, &request)
 }
 
 /// Sets what other people see of the user.
 pub(crate) fn set_profile(step: &mut Step<'_, '_>, set: &SetProfile) -> Result<Outcome, Error> {
-    if let Err(refused) = settings::member(step, &set.user, set.by_device)? {
-        return Ok(refused);
+    if let Err(rejected) = settings::member(step, &set.user, set.by_device)? {
+        return Ok(rejected);
     }
     let key = Key::Profile(step.home(), &set.user);
     match &set.profile {
@@ -156,7 +156,7 @@ pub(crate) fn set_profile(step: &mut Step<'_, '_>, set: &SetProfile) -> Result<O
     Ok(done(false))
 }
 
-/// The entry as a device may change it, or the refusal.
+/// The entry as a device may change it, or the rejection.
 fn begin<'a>(
     step: &mut Step<'_, '_>,
     name: &'a str,
@@ -165,11 +165,11 @@ fn begin<'a>(
 ) -> Result<Result<Change<'a>, Outcome>, Error> {
     let user = match settings::member(step, name, by_device)? {
         Ok(user) => user,
-        Err(refused) => return Ok(Err(refused)),
+        Err(rejected) => return Ok(Err(rejected)),
     };
     if !UserId::is_valid(peer) || peer == name {
         let why = "this user cannot be a contact";
-        return Ok(Err(refused(Code::Invalid, why)));
+        return Ok(Err(rejected(Code::Invalid, why)));
     }
     let before = contact(step, name, peer)?;
     Ok(Ok(Change {
@@ -188,7 +188,7 @@ fn end(
     words: &[Subscription],
 ) -> Result<Outcome, Error> {
     let Some(counts) = counted(step, &change)? else {
-        return Ok(refused(Code::QueueFull, "the contact list is full"));
+        return Ok(rejected(Code::QueueFull, "the contact list is full"));
     };
     if !words.is_empty() && !outbox::say(step, change.name, change.peer, words)? {
         return Ok(outbox::full());
@@ -211,15 +211,15 @@ fn counted(step: &Step<'_, '_>, change: &Change<'_>) -> Result<Option<AccountRow
     if let Some(count) = counter(&mut row, &change.after) {
         *count += 1;
     }
-    let has_room = row.contacts <= CONTACTS_MAX && row.questions <= QUESTIONS_MAX;
+    let has_room = row.contacts <= CONTACTS_MAX && row.subscription_requests <= QUESTIONS_MAX;
     Ok(has_room.then_some(row))
 }
 
 /// Where an entry is counted. `None`: it needs no row.
 fn counter<'r>(row: &'r mut AccountRow, contact: &Contact) -> Option<&'r mut u32> {
-    match (contact.is_listed, contact.is_asked) {
+    match (contact.is_listed, contact.is_pending_in) {
         (true, _) => Some(&mut row.contacts),
-        (false, true) => Some(&mut row.questions),
+        (false, true) => Some(&mut row.subscription_requests),
         (false, false) => None,
     }
 }
@@ -243,7 +243,7 @@ fn store(
     }
     settings::put(step, name, counts);
     let key = Key::Contact(step.home(), name, peer);
-    if after.is_listed || after.is_asked {
+    if after.is_listed || after.is_pending_in {
         step.txn.put_row(&key, &after)
     } else {
         step.txn.delete_row(&key)
@@ -263,18 +263,22 @@ fn say(contact: &mut Contact, word: Subscription) -> bool {
         Subscription::Unspecified => false,
         Subscription::Subscribe => {
             contact.is_listed = true;
-            contact.asks = !contact.sees;
+            contact.is_pending_out = !contact.is_subscribed;
             // A speaker who sees the listener may ask again: the listener's account may be a new one.
             true
         }
         Subscription::Subscribed => {
-            let was_asked = take(&mut contact.is_asked);
-            contact.is_seen |= was_asked;
+            let was_asked = take(&mut contact.is_pending_in);
+            contact.is_subscriber |= was_asked;
             contact.is_listed |= was_asked;
             was_asked
         }
-        Subscription::Unsubscribe => take(&mut contact.sees) | take(&mut contact.asks),
-        Subscription::Unsubscribed => take(&mut contact.is_seen) | take(&mut contact.is_asked),
+        Subscription::Unsubscribe => {
+            take(&mut contact.is_subscribed) | take(&mut contact.is_pending_out)
+        }
+        Subscription::Unsubscribed => {
+            take(&mut contact.is_subscriber) | take(&mut contact.is_pending_in)
+        }
     }
 }
 
@@ -282,9 +286,13 @@ fn say(contact: &mut Contact, word: Subscription) -> bool {
 fn take_word(contact: &mut Contact, word: Subscription) {
     match word {
         Subscription::Unspecified => {}
-        Subscription::Subscribe => contact.is_asked = true,
-        Subscription::Subscribed => contact.sees |= take(&mut contact.asks),
-        Subscription::Unsubscribe => (contact.is_seen, contact.is_asked) = (false, false),
-        Subscription::Unsubscribed => (contact.sees, contact.asks) = (false, false),
+        Subscription::Subscribe => contact.is_pending_in = true,
+        Subscription::Subscribed => contact.is_subscribed |= take(&mut contact.is_pending_out),
+        Subscription::Unsubscribe => {
+            (contact.is_subscriber, contact.is_pending_in) = (false, false)
+        }
+        Subscription::Unsubscribed => {
+            (contact.is_subscribed, contact.is_pending_out) = (false, false)
+        }
     }
 }

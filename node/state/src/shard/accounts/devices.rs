@@ -8,14 +8,14 @@
 
 use roost_proto::storage::{
     AccountRow, AddDevice, Device, DeviceOutcome, Outcome, Register, RemoveDevice, RenameDevice,
-    SeeDevice, User, job, outcome,
+    TouchDevice, User, job, outcome,
 };
 use roost_proto::v1::Code;
 
 use super::{erasure, lifecycle, pubsub, push_pending, push_targets, settings};
 use crate::shard::engine::apply_context::{DAY_MS, Step};
 use crate::shard::engine::effects::UserFill;
-use crate::shard::engine::rejection::{done, refused, refused_for};
+use crate::shard::engine::rejection::{done, rejected, rejected_for};
 use crate::shard::engine::timers;
 use crate::shard::queue::notices::DeviceChange;
 use crate::shard::queue::{acks, delivery_receipts, notices, receipts};
@@ -38,14 +38,14 @@ pub(crate) fn admit(
     by_token: bool,
 ) -> Result<Outcome, Error> {
     if user.devices.iter().any(|known| known.name == add.name) {
-        return Ok(refused(
+        return Ok(rejected(
             Code::AlreadyExists,
             "a device of this name has another key",
         ));
     }
     let is_full = user.devices.len() >= step.limits.devices_max as usize;
     if is_full && !by_token {
-        return Ok(refused(
+        return Ok(rejected(
             Code::TooManyDevices,
             "the account already has the maximum number of devices",
         ));
@@ -118,14 +118,14 @@ pub(crate) fn added(user: &User, device: &Device) -> Outcome {
 /// Removes a device. Entries no longer wait for it.
 pub(crate) fn remove(step: &mut Step<'_, '_>, remove: &RemoveDevice) -> Result<Outcome, Error> {
     let Some(mut user) = step.txn.user(&remove.user)? else {
-        return Ok(refused(Code::NotFound, "no such account"));
+        return Ok(rejected(Code::NotFound, "no such account"));
     };
     // This comes before the check of `by_device`, because a device that has removed itself may repeat the command.
     let Some(at) = user.devices.iter().position(|d| d.name == remove.name) else {
         return Ok(done(false));
     };
-    if let Err(refusal) = settings::check_manager(&user, remove.by_device) {
-        return Ok(refused_for(refusal));
+    if let Err(rejection) = settings::check_manager(&user, remove.by_device) {
+        return Ok(rejected_for(rejection));
     }
     let device = user.devices.remove(at);
     let change = (remove.by_device != 0).then_some(DeviceChange::Removed);
@@ -137,7 +137,7 @@ pub(crate) fn remove(step: &mut Step<'_, '_>, remove: &RemoveDevice) -> Result<O
 pub(crate) fn rename(step: &mut Step<'_, '_>, rename: &RenameDevice) -> Result<Outcome, Error> {
     let mut user = match settings::managed(step, &rename.user, rename.by_device)? {
         Ok(user) => user,
-        Err(refused) => return Ok(refused),
+        Err(rejected) => return Ok(rejected),
     };
     let find = |name: &str| user.devices.iter().position(|device| device.name == name);
     match (find(&rename.name), find(&rename.new_name)) {
@@ -146,29 +146,30 @@ pub(crate) fn rename(step: &mut Step<'_, '_>, rename: &RenameDevice) -> Result<O
             step.txn.put_user(&rename.user, user);
             Ok(done(false))
         }
-        (Some(at), Some(other)) if at != other => {
-            Ok(refused(Code::AlreadyExists, "another device has this name"))
-        }
+        (Some(at), Some(other)) if at != other => Ok(rejected(
+            Code::AlreadyExists,
+            "another device has this name",
+        )),
         // The command was applied before, or the name is the same.
         (_, Some(_)) => Ok(done(false)),
-        (None, None) => Ok(refused(Code::NotFound, "no such device")),
+        (None, None) => Ok(rejected(Code::NotFound, "no such device")),
     }
 }
 
 /// Notes that a device is connected today or is back after a wake-up, or that its user has just left.
-pub(crate) fn see(step: &mut Step<'_, '_>, see: &SeeDevice) -> Result<Outcome, Error> {
+pub(crate) fn see(step: &mut Step<'_, '_>, see: &TouchDevice) -> Result<Outcome, Error> {
     if see.has_left && step.device(&see.user, see.device)?.is_some() {
         let row = AccountRow {
-            seen_ms: step.now(),
+            last_seen_ms: step.now(),
             ..settings::row(step, &see.user)?
         };
         settings::put(step, &see.user, &row);
     }
     let today = step.today();
     if let Some((mut user, at)) = step.device(&see.user, see.device)?
-        && (user.devices[at].seen_day < today || user.devices[at].wake_job.is_some())
+        && (user.devices[at].last_seen_day < today || user.devices[at].wake_job.is_some())
     {
-        user.devices[at].seen_day = today;
+        user.devices[at].last_seen_day = today;
         push_pending::is_back(step, &mut user.devices[at]);
         step.txn.put_user(&see.user, user);
     }
@@ -182,7 +183,7 @@ pub(crate) fn remove_idle(step: &mut Step<'_, '_>, name: &str) -> Result<(), Err
         return Ok(());
     };
     user.device_check = None;
-    let order = |device: &Device| (device.seen_day, device.device);
+    let order = |device: &Device| (device.last_seen_day, device.device);
     let newest = user.devices.iter().map(order).max();
     let is_idle =
         |device: &Device| Some(order(device)) != newest && idle_from_ms(step, device) <= step.now();
@@ -199,7 +200,7 @@ pub(crate) fn remove_idle(step: &mut Step<'_, '_>, name: &str) -> Result<(), Err
 
 /// Removes the device that was not connected for the longest time, and returns the user.
 fn remove_oldest(step: &mut Step<'_, '_>, name: &str, mut user: User) -> Result<User, Error> {
-    let order = |device: &Device| (device.seen_day, device.device);
+    let order = |device: &Device| (device.last_seen_day, device.device);
     let oldest = user.devices.iter().map(order).min();
     let is_oldest = |device: &mut Device| Some(order(device)) == oldest;
     let gone: Vec<Device> = user.devices.extract_if(.., is_oldest).collect();
@@ -226,9 +227,9 @@ fn joined(step: &mut Step<'_, '_>, add: &AddDevice) -> Result<Result<User, Outco
     // The answer does not tell whether the account exists.
     let is_valid = settings::link_is_valid(step, &add.user, &add.link_hash)?;
     Ok(match account.filter(|_| is_valid) {
-        Some(user) if user.suspended => Err(refused(Code::Suspended, "the account is suspended")),
+        Some(user) if user.suspended => Err(rejected(Code::Suspended, "the account is suspended")),
         Some(user) => Ok(user),
-        None => Err(refused(
+        None => Err(rejected(
             Code::WrongPin,
             "the code or the user id is wrong, or the code has expired",
         )),
@@ -272,7 +273,7 @@ fn new_device(step: &Step<'_, '_>, user: &mut User, name: &str, key_hash: &bytes
         name: name.to_owned(),
         key_hash: key_hash.clone(),
         cursor_seq: user.done_seq,
-        seen_day: step.today(),
+        last_seen_day: step.today(),
         ..Device::default()
     }
 }
@@ -319,7 +320,7 @@ fn plan_check(step: &mut Step<'_, '_>, name: &str, user: &mut User) {
 /// When a device counts as idle, unless it connects before. The shard does not know whether a
 /// device was in use before `Applied.resumed_ms`, so that time does not count.
 fn idle_from_ms(step: &Step<'_, '_>, device: &Device) -> u64 {
-    let seen_until_ms = (u64::from(device.seen_day) + 1) * DAY_MS;
+    let seen_until_ms = (u64::from(device.last_seen_day) + 1) * DAY_MS;
     let seen_until_ms = seen_until_ms.max(step.sums.resumed_ms);
     seen_until_ms.saturating_add(step.limits.device_idle_max_ms)
 }

@@ -11,7 +11,7 @@ use roost_proto::v1::Code;
 use super::settings::LockUse;
 use super::{erasure, push_pending, settings, webhooks};
 use crate::shard::engine::apply_context::Step;
-use crate::shard::engine::rejection::{done, refused, refused_for};
+use crate::shard::engine::rejection::{done, rejected, rejected_for};
 use crate::shard::engine::{outbox, timers};
 use crate::shard::groups::memberships;
 use crate::shard::queue::{acks, cleanup_schedule, delivery_receipts, receipts};
@@ -21,9 +21,9 @@ use crate::storage::Error;
 /// earlier account of the same name must be deleted completely first.
 pub(crate) fn open(step: &mut Step<'_, '_>, name: &str) -> Result<Result<User, Outcome>, Error> {
     Ok(match step.txn.user(name)? {
-        _ if UserId::is_group(name) => Err(refused(Code::Invalid, "only groups have such an id")),
+        _ if UserId::is_group(name) => Err(rejected(Code::Invalid, "only groups have such an id")),
         Some(user) if !user.removed => Ok(user),
-        Some(_) => Err(refused(
+        Some(_) => Err(rejected(
             Code::Overloaded,
             "the account's removal has not finished",
         )),
@@ -42,20 +42,20 @@ pub(crate) fn remove_account(
             // The command was applied before.
             done(false)
         } else {
-            refused(Code::NotFound, "no such account")
+            rejected(Code::NotFound, "no such account")
         });
     };
     if user.removed {
         return Ok(done(false));
     }
-    if let Err(refusal) = settings::check_manager(&user, remove.by_device) {
-        return Ok(refused_for(refusal));
+    if let Err(rejection) = settings::check_manager(&user, remove.by_device) {
+        return Ok(rejected_for(rejection));
     }
     if remove.by_device != 0 {
         let code = &remove.current_hash;
         let opened = settings::open_lock(step, &remove.user, &user, code, LockUse::Change)?;
-        if let Err(refusal) = opened {
-            return Ok(refused_for(refusal));
+        if let Err(rejection) = opened {
+            return Ok(rejected_for(rejection));
         }
     }
     self::remove(step, &remove.user, user)

@@ -10,11 +10,11 @@ use roost_base::admission::LOOKUPS;
 use roost_base::auth::ClusterSecret;
 use roost_base::limits::Gcra;
 use roost_proto::storage::{AccountRow, LookUp, Lookups, Outcome};
-use roost_proto::v1::{Code, Error as Refusal};
+use roost_proto::v1::{Code, Error as Rejection};
 
 use super::settings;
 use crate::shard::engine::apply_context::Step;
-use crate::shard::engine::rejection::{done, refusal, refused, refused_for};
+use crate::shard::engine::rejection::{done, rejected, rejected_for, rejection};
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
@@ -37,18 +37,18 @@ pub fn lookup_wait_ms(account: &AccountRow, now_ms: u64) -> u64 {
 
 /// Returns the error for a request that exceeds the budget.
 #[must_use]
-pub fn too_many_lookups(wait_ms: u64) -> Refusal {
+pub fn too_many_lookups(wait_ms: u64) -> Rejection {
     let why = "you have looked up too many phone numbers";
-    Refusal {
+    Rejection {
         retry_after_ms: wait_ms,
-        ..refusal(Code::TooManyRequests, why)
+        ..rejection(Code::TooManyRequests, why)
     }
 }
 
 /// Charges the peers that the user has not paid for yet.
 pub(crate) fn look_up(step: &mut Step<'_, '_>, lookup: &LookUp) -> Result<Outcome, Error> {
     if step.account(&lookup.user)?.is_none() {
-        return Ok(refused(Code::NotFound, "no such account"));
+        return Ok(rejected(Code::NotFound, "no such account"));
     }
     let key = Key::Lookups(step.home(), &lookup.user);
     let mut row: Lookups = step.txn.row(&key)?.unwrap_or_default();
@@ -64,7 +64,7 @@ pub(crate) fn look_up(step: &mut Step<'_, '_>, lookup: &LookUp) -> Result<Outcom
         if lookup.has_happened {
             budget.charge(now, cost);
         } else if let Err(wait) = budget.try_charge(now, cost, LOOKUPS.burst) {
-            return Ok(refused_for(too_many_lookups(wait.as_millis() as u64)));
+            return Ok(rejected_for(too_many_lookups(wait.as_millis() as u64)));
         }
         account.lookups_full_ms = budget.0.as_millis() as u64;
         settings::put(step, &lookup.user, &account);
@@ -79,7 +79,7 @@ pub(crate) fn look_up(step: &mut Step<'_, '_>, lookup: &LookUp) -> Result<Outcom
         step.attach_again(&lookup.user);
     }
     Ok(if wait_ms > 0 && lookup.has_happened {
-        refused_for(too_many_lookups(wait_ms))
+        rejected_for(too_many_lookups(wait_ms))
     } else {
         done(false)
     })

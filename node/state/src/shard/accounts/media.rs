@@ -9,7 +9,7 @@ use roost_proto::v1::{Code, Envelope, File, Kind, Relation, Stanza};
 
 use super::settings;
 use crate::shard::engine::apply_context::{DAY_MS, Step, less};
-use crate::shard::engine::rejection::{done, refused};
+use crate::shard::engine::rejection::{done, rejected};
 use crate::shard::engine::timers;
 use crate::shard::queue::message_index;
 use crate::storage::keys::{self, Key};
@@ -36,8 +36,8 @@ const ROUNDING_SECONDS_MAX: u64 = 10 * 60;
 /// One step in the life of a file.
 pub(crate) fn change(step: &mut Step<'_, '_>, change: &ChangeMedia) -> Result<Outcome, Error> {
     let ChangeMedia { user, id, .. } = change;
-    if let Err(refused) = settings::member(step, user, change.by_device)? {
-        return Ok(refused);
+    if let Err(rejected) = settings::member(step, user, change.by_device)? {
+        return Ok(rejected);
     }
     let key = Key::Media(step.home(), user, id);
     let known: Option<Media> = step.txn.row(&key)?;
@@ -47,10 +47,10 @@ pub(crate) fn change(step: &mut Step<'_, '_>, change: &ChangeMedia) -> Result<Ou
             account.media_bytes = account.media_bytes.saturating_add(counted(media));
             if account.media_bytes > step.limits.media_bytes_max {
                 let why = "the files of this account take too much room: wait until some have expired, or delete them";
-                return Ok(refused(Code::QueueFull, why));
+                return Ok(rejected(Code::QueueFull, why));
             }
             let media = Media {
-                is_whole: false,
+                is_complete: false,
                 expires_ms: step.now().saturating_add(UPLOAD_MAX_MS),
                 released: vec![DeviceName {
                     user: user.clone(),
@@ -62,10 +62,10 @@ pub(crate) fn change(step: &mut Step<'_, '_>, change: &ChangeMedia) -> Result<Ou
             end_by(step, user, &mut account, media.expires_ms);
             settings::put(step, user, &account);
         }
-        (Some(Change::Whole(digest)), Some(known)) if !known.is_whole => {
+        (Some(Change::Complete(digest)), Some(known)) if !known.is_complete => {
             let media = Media {
                 digest: digest.clone(),
-                is_whole: true,
+                is_complete: true,
                 expires_ms: step.now().saturating_add(known.ttl_ms),
                 ..known
             };
@@ -74,10 +74,10 @@ pub(crate) fn change(step: &mut Step<'_, '_>, change: &ChangeMedia) -> Result<Ou
             end_by(step, user, &mut account, media.expires_ms);
             settings::put(step, user, &account);
         }
-        (Some(Change::Whole(_)), None) => return Ok(refused(Code::NotFound, "no such file")),
+        (Some(Change::Complete(_)), None) => return Ok(rejected(Code::NotFound, "no such file")),
         (Some(Change::Share(reader)), Some(known)) => {
             if !known.reader.is_empty() && known.reader != *reader {
-                return Ok(refused(Code::Forbidden, "the file is for others"));
+                return Ok(rejected(Code::Forbidden, "the file is for others"));
             }
             let media = Media {
                 reader: reader.clone(),
@@ -91,14 +91,14 @@ pub(crate) fn change(step: &mut Step<'_, '_>, change: &ChangeMedia) -> Result<Ou
             known.released.push(device.clone());
             step.txn.put_row(&key, &known);
         }
-        (Some(Change::Move(_)), Some(known)) if known.is_whole => {
+        (Some(Change::Move(_)), Some(known)) if known.is_complete => {
             let media = Media {
                 is_in_bucket: true,
                 ..known
             };
             step.txn.put_row(&key, &media);
         }
-        (Some(Change::Forget(_)), Some(known)) => {
+        (Some(Change::Delete(_)), Some(known)) => {
             let mut account = settings::row(step, user)?;
             account.media_bytes = less(account.media_bytes, counted(&known));
             step.txn.delete_row(&key);
@@ -144,7 +144,7 @@ pub(crate) fn end(step: &mut Step<'_, '_>, user: &str) -> Result<(), Error> {
         account.media_after.clear();
         plan(step, user, &mut account);
     } else {
-        let job = job::Job::EndFiles(user.to_owned());
+        let job = job::Job::ExpireFiles(user.to_owned());
         account.media_job = Some(timers::add(step, step.now(), job));
     }
     settings::put(step, user, &account);
@@ -153,7 +153,7 @@ pub(crate) fn end(step: &mut Step<'_, '_>, user: &str) -> Result<(), Error> {
 
 /// Whether a message has a file, or takes an earlier message back, which may have one.
 pub(crate) fn concerns_file(envelope: &Envelope) -> bool {
-    let about = envelope.about.as_deref();
+    let about = envelope.relates_to.as_deref();
     about.is_some_and(|about| about.relation() == Relation::Deletion) || file_in(envelope).is_some()
 }
 
@@ -174,10 +174,10 @@ pub(crate) fn note_sent(
     let conversation = message_index::conversation(step.secret, envelope);
     let media = Media {
         sent_in: Bytes::copy_from_slice(&conversation.0),
-        sent_at: envelope.place.unwrap_or_default().seq,
+        sent_seq: envelope.message_ref.unwrap_or_default().seq,
         ..known
     };
-    let place = Key::SentFile(step.home(), user, conversation, media.sent_at);
+    let place = Key::SentFile(step.home(), user, conversation, media.sent_seq);
     step.txn.put_row(&key, &media);
     step.txn.put_row(&place, &SentFile { id: id.clone() });
     Ok(())
@@ -208,7 +208,7 @@ pub(crate) fn take_back(
 
 fn forget_place(step: &mut Step<'_, '_>, user: &str, media: &Media) {
     if let Ok(conversation) = <[u8; 16]>::try_from(&media.sent_in[..]) {
-        let place = Key::SentFile(step.home(), user, UserHash(conversation), media.sent_at);
+        let place = Key::SentFile(step.home(), user, UserHash(conversation), media.sent_seq);
         step.txn.delete_row(&place);
     }
 }
@@ -251,7 +251,7 @@ fn plan(step: &mut Step<'_, '_>, user: &str, account: &mut AccountRow) {
         Some(later) => timers::remove(step, later),
         None => {}
     }
-    let job = job::Job::EndFiles(user.to_owned());
+    let job = job::Job::ExpireFiles(user.to_owned());
     account.media_job = Some(timers::add(step, due_ms, job));
 }
 

@@ -9,7 +9,7 @@ use roost_proto::v1::Code;
 
 use super::settings;
 use crate::shard::engine::apply_context::{Step, less};
-use crate::shard::engine::rejection::{done, refused};
+use crate::shard::engine::rejection::{done, rejected};
 use crate::storage::keys::{self, Key};
 use crate::storage::{Column, Error, value};
 
@@ -47,8 +47,8 @@ pub(crate) fn publish(step: &mut Step<'_, '_>, publish: &Publish) -> Result<Outc
     let Publish {
         user, topic, item, ..
     } = publish;
-    if let Err(refused) = settings::member(step, user, publish.by_device)? {
-        return Ok(refused);
+    if let Err(rejected) = settings::member(step, user, publish.by_device)? {
+        return Ok(rejected);
     }
     let home = step.home();
     let mut account = settings::row(step, user)?;
@@ -56,7 +56,7 @@ pub(crate) fn publish(step: &mut Step<'_, '_>, publish: &Publish) -> Result<Outc
     account.topics += u32::from(known.is_none());
     if account.topics > TOPICS_MAX {
         let why = "the account has too many topics: delete one first";
-        return Ok(refused(Code::QueueFull, why));
+        return Ok(rejected(Code::QueueFull, why));
     }
     let mut row = known.unwrap_or_default();
     let options = publish.options.or(row.options).unwrap_or(TOPIC_DEFAULT);
@@ -78,7 +78,7 @@ pub(crate) fn publish(step: &mut Step<'_, '_>, publish: &Publish) -> Result<Outc
         account.published_bytes += size(item, &new);
         if account.published_bytes > BYTES_MAX {
             let why = "the account has published too much: delete something first";
-            return Ok(refused(Code::QueueFull, why));
+            return Ok(rejected(Code::QueueFull, why));
         }
         step.txn.put_row(&Key::Item(home, user, topic, item), &new);
     }
@@ -93,8 +93,8 @@ pub(crate) fn publish(step: &mut Step<'_, '_>, publish: &Publish) -> Result<Outc
 
 /// Deletes an item or a whole topic.
 pub(crate) fn retract(step: &mut Step<'_, '_>, retract: &Retract) -> Result<Outcome, Error> {
-    if let Err(refused) = settings::member(step, &retract.user, retract.by_device)? {
-        return Ok(refused);
+    if let Err(rejected) = settings::member(step, &retract.user, retract.by_device)? {
+        return Ok(rejected);
     }
     delete(step, retract)?;
     Ok(done(false))

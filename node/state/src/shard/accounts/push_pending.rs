@@ -27,8 +27,8 @@ pub(crate) fn note(
         return;
     }
     // Neither notices, copies of the user's own messages, nor changes of earlier messages wake a device.
-    let about = envelope.about.as_deref();
-    let changes = about.is_some_and(Reference::withdraws);
+    let about = envelope.relates_to.as_deref();
+    let changes = about.is_some_and(Reference::redacts);
     if envelope.from.is_empty() || !envelope.to.is_empty() || changes {
         return;
     }

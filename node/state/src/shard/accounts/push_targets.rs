@@ -12,7 +12,7 @@ use roost_proto::v1::Code;
 use super::push_pending::{Need, device_of, is_back, is_needed, need};
 use super::settings;
 use crate::shard::engine::apply_context::{DAY_MS, Step};
-use crate::shard::engine::rejection::{done, refused};
+use crate::shard::engine::rejection::{done, rejected};
 use crate::shard::engine::timers;
 use crate::storage::Error;
 
@@ -141,11 +141,11 @@ pub(crate) fn forget_token(step: &mut Step<'_, '_>, wake: &Wake) -> Result<(), E
 
 /// Sets where a device is woken. Also a device with a password may do that.
 pub(crate) fn set(step: &mut Step<'_, '_>, set: &SetPush) -> Result<Outcome, Error> {
-    if let Err(refused) = settings::member(step, &set.user, set.by_device)? {
-        return Ok(refused);
+    if let Err(rejected) = settings::member(step, &set.user, set.by_device)? {
+        return Ok(rejected);
     }
     if set.token.len() > TOKEN_BYTES_MAX {
-        return Ok(refused(Code::TooLarge, "the push token is too long"));
+        return Ok(rejected(Code::TooLarge, "the push token is too long"));
     }
     let target = (set.service() != PushService::Unspecified).then(|| PushTarget {
         device: set.by_device,

@@ -10,7 +10,7 @@ use roost_proto::v1::Code;
 
 use super::{devices, settings, webhooks};
 use crate::shard::engine::apply_context::Step;
-use crate::shard::engine::rejection::{done, refused};
+use crate::shard::engine::rejection::{done, rejected};
 use crate::storage::Error;
 
 /// The name of the device as which nodes act for a service.
@@ -25,15 +25,15 @@ pub(crate) fn change(step: &mut Step<'_, '_>, command: &ChangeService) -> Result
     let change = command.change.as_ref().and_then(|it| it.change.as_ref());
     let Some(change) = change.filter(|_| UserId::is_service(name)) else {
         let why = "the name of a service is no phone number, and begins neither with user. nor with group.";
-        return Ok(refused(Code::Invalid, why));
+        return Ok(rejected(Code::Invalid, why));
     };
     let mut service = settings::row(step, name)?.service.unwrap_or_default();
     if !apply(&mut service, change) {
-        return Ok(refused(Code::QueueFull, "a service has at most 16 tokens"));
+        return Ok(rejected(Code::QueueFull, "a service has at most 16 tokens"));
     }
     // A mistyped name must not look like a withdrawn token.
     if matches!(change, Change::Revoke(_)) && step.account(name)?.is_none() {
-        return Ok(refused(Code::NotFound, "no such account"));
+        return Ok(rejected(Code::NotFound, "no such account"));
     }
     let add = AddDevice {
         user: name.clone(),

@@ -5,10 +5,10 @@ use roost_base::types::{DeviceId, UserId};
 use roost_proto::storage::{
     AccountRow, CreateLink, Device, FormerDevice, Outcome, SetBlocked, SetLock, Suspend, User,
 };
-use roost_proto::v1::{Code, Error as Refusal};
+use roost_proto::v1::{Code, Error as Rejection};
 
 use crate::shard::engine::apply_context::{DAY_MS, Step};
-use crate::shard::engine::rejection::{done, refusal, refused, refused_for};
+use crate::shard::engine::rejection::{done, rejected, rejected_for, rejection};
 use crate::shard::queue::notices;
 use crate::storage::Error;
 use crate::storage::keys::{self, Key};
@@ -39,22 +39,22 @@ pub(crate) const LOCK_COUNTS_AFTER_MS: u64 = 7 * DAY_MS;
 const ABANDONED_DAYS: u32 = 45;
 
 /// The device that wants to change its account; `None` for an administrator, whose number is 0.
-fn check_device(user: &User, by_device: u32) -> Result<Option<&Device>, Refusal> {
+fn check_device(user: &User, by_device: u32) -> Result<Option<&Device>, Rejection> {
     if by_device == 0 {
         return Ok(None);
     }
     let mut devices = user.devices.iter();
     match devices.find(|device| device.device == by_device) {
-        None => Err(refusal(Code::Unauthenticated, "no such device")),
-        Some(_) if user.suspended => Err(refusal(Code::Suspended, "the account is suspended")),
+        None => Err(rejection(Code::Unauthenticated, "no such device")),
+        Some(_) if user.suspended => Err(rejection(Code::Suspended, "the account is suspended")),
         Some(device) => Ok(Some(device)),
     }
 }
 
 /// As [`check_device`], for changes that a device with a password may not make: devices, codes and locks.
-pub(crate) fn check_manager(user: &User, by_device: u32) -> Result<(), Refusal> {
+pub(crate) fn check_manager(user: &User, by_device: u32) -> Result<(), Rejection> {
     match check_device(user, by_device)? {
-        Some(device) if device.has_password => Err(refusal(
+        Some(device) if device.has_password => Err(rejection(
             Code::Forbidden,
             "a device that logs in with a password cannot manage the account",
         )),
@@ -62,17 +62,17 @@ pub(crate) fn check_manager(user: &User, by_device: u32) -> Result<(), Refusal> 
     }
 }
 
-/// The account that a device wants to change, or the refusal.
+/// The account that a device wants to change, or the rejection.
 pub(crate) fn managed(
     step: &mut Step<'_, '_>,
     name: &str,
     by_device: u32,
 ) -> Result<Result<User, Outcome>, Error> {
     let Some(user) = step.account(name)? else {
-        return Ok(Err(refused(Code::NotFound, "no such account")));
+        return Ok(Err(rejected(Code::NotFound, "no such account")));
     };
     let allowed = check_manager(&user, by_device);
-    Ok(allowed.map(|()| user).map_err(refused_for))
+    Ok(allowed.map(|()| user).map_err(rejected_for))
 }
 
 /// As [`managed`], for changes that a device with a password may make, too.
@@ -82,16 +82,16 @@ pub(crate) fn member(
     by_device: u32,
 ) -> Result<Result<User, Outcome>, Error> {
     let Some(user) = step.account(name)? else {
-        return Ok(Err(refused(Code::NotFound, "no such account")));
+        return Ok(Err(rejected(Code::NotFound, "no such account")));
     };
     let allowed = check_device(&user, by_device).map(drop);
-    Ok(allowed.map(|()| user).map_err(refused_for))
+    Ok(allowed.map(|()| user).map_err(rejected_for))
 }
 
 /// Keeps the hash of a code for linking a device. It replaces an earlier code.
 pub(crate) fn create_link(step: &mut Step<'_, '_>, link: &CreateLink) -> Result<Outcome, Error> {
-    if let Err(refused) = managed(step, &link.user, link.by_device)? {
-        return Ok(refused);
+    if let Err(rejected) = managed(step, &link.user, link.by_device)? {
+        return Ok(rejected);
     }
     let mut row = row(step, &link.user)?;
     row.link_hash = link.code_hash.clone();
@@ -126,7 +126,7 @@ pub(crate) fn end_link(step: &mut Step<'_, '_>, name: &str) -> Result<(), Error>
 pub(crate) fn set_lock(step: &mut Step<'_, '_>, set: &SetLock) -> Result<Outcome, Error> {
     let mut user = match managed(step, &set.user, set.by_device)? {
         Ok(user) => user,
-        Err(refused) => return Ok(refused),
+        Err(rejected) => return Ok(rejected),
     };
     if set.by_device != 0 {
         // A repeated command finds its new code in place. So the new code is a guess, too, and counts like one.
@@ -136,8 +136,8 @@ pub(crate) fn set_lock(step: &mut Step<'_, '_>, set: &SetLock) -> Result<Outcome
         } else {
             [&set.current_hash[..], &set.lock_hash[..]].concat().into()
         };
-        if let Err(refusal) = open_lock(step, &set.user, &user, &entered, LockUse::Change)? {
-            return Ok(refused_for(refusal));
+        if let Err(rejection) = open_lock(step, &set.user, &user, &entered, LockUse::Change)? {
+            return Ok(rejected_for(rejection));
         }
     }
     let before = row(step, &set.user)?;
@@ -167,7 +167,7 @@ pub(crate) enum LockUse {
     Change,
 }
 
-/// Checks the code of the registration lock, if the account has one. A wrong code is counted, and the next try is refused
+/// Checks the code of the registration lock, if the account has one. A wrong code is counted, and the next try is rejected
 /// until a pause is over, even with the right code.
 pub(crate) fn open_lock(
     step: &mut Step<'_, '_>,
@@ -175,7 +175,7 @@ pub(crate) fn open_lock(
     user: &User,
     code_hash: &[u8],
     purpose: LockUse,
-) -> Result<Result<(), Refusal>, Error> {
+) -> Result<Result<(), Rejection>, Error> {
     let mut row = row(step, name)?;
     if row.lock_hash.is_empty() {
         return Ok(Ok(()));
@@ -192,8 +192,8 @@ pub(crate) fn open_lock(
         return Ok(Ok(()));
     }
     let tries = match purpose {
-        LockUse::Registration => &mut row.registration_tries,
-        LockUse::Change => &mut row.change_tries,
+        LockUse::Registration => &mut row.registration_attempts,
+        LockUse::Change => &mut row.change_attempts,
     };
     let known = tries.get_or_insert_default();
     let pause_ms = known.opens_ms.saturating_sub(step.now());
@@ -245,10 +245,10 @@ pub(crate) fn is_abandoned(step: &mut Step<'_, '_>, name: &str) -> Result<bool, 
 pub(crate) fn set_blocked(step: &mut Step<'_, '_>, set: &SetBlocked) -> Result<Outcome, Error> {
     let mut user = match member(step, &set.user, set.by_device)? {
         Ok(user) => user,
-        Err(refused) => return Ok(refused),
+        Err(rejected) => return Ok(rejected),
     };
     if !UserId::is_valid(&set.peer) || set.peer == set.user {
-        return Ok(refused(Code::Invalid, "this user cannot be blocked"));
+        return Ok(rejected(Code::Invalid, "this user cannot be blocked"));
     }
     let is_blocked = has_blocked(step, &set.user, &user, &set.peer)?;
     if is_blocked == set.blocked {
@@ -257,7 +257,7 @@ pub(crate) fn set_blocked(step: &mut Step<'_, '_>, set: &SetBlocked) -> Result<O
     let key = Key::Block(step.home(), &set.user, &set.peer);
     if set.blocked {
         if user.blocked >= BLOCKS_MAX {
-            return Ok(refused(Code::QueueFull, "too many users are blocked"));
+            return Ok(rejected(Code::QueueFull, "too many users are blocked"));
         }
         user.blocked += 1;
         step.txn.put_empty(&key);
@@ -284,7 +284,7 @@ pub(crate) fn has_blocked(
 /// Suspends an account, or ends the suspension. Messages for the account are still accepted.
 pub(crate) fn suspend(step: &mut Step<'_, '_>, suspend: &Suspend) -> Result<Outcome, Error> {
     let Some(mut user) = step.account(&suspend.user)? else {
-        return Ok(refused(Code::NotFound, "no such account"));
+        return Ok(rejected(Code::NotFound, "no such account"));
     };
     if user.suspended != suspend.suspended {
         user.suspended = suspend.suspended;
@@ -325,7 +325,7 @@ pub(crate) fn keep_former(
 
 /// Days since a device of the account was connected.
 fn idle_days(step: &Step<'_, '_>, user: &User, row: &AccountRow) -> u32 {
-    let seen = user.devices.iter().map(|device| device.seen_day).max();
+    let seen = user.devices.iter().map(|device| device.last_seen_day).max();
     let last_day = seen.unwrap_or(0).max(row.left_day);
     step.today().saturating_sub(last_day)
 }
@@ -339,16 +339,16 @@ fn lock_counts(step: &Step<'_, '_>, row: &AccountRow) -> bool {
 /// Without the traces of wrong codes. `left_day` stays: without it and without devices, the account would seem abandoned.
 fn unlocked(row: AccountRow) -> AccountRow {
     AccountRow {
-        registration_tries: None,
-        change_tries: None,
+        registration_attempts: None,
+        change_attempts: None,
         ..row
     }
 }
 
-fn locked(why: &str, retry_after_ms: u64) -> Refusal {
-    Refusal {
+fn locked(why: &str, retry_after_ms: u64) -> Rejection {
+    Rejection {
         retry_after_ms,
-        ..refusal(Code::Locked, why)
+        ..rejection(Code::Locked, why)
     }
 }
 

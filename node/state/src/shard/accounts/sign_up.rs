@@ -9,12 +9,12 @@ use roost_base::types::UserHash;
 use roost_proto::storage::{
     Outcome, PinRequest, Register, RequestPin, SendPin, SignUp, job, outcome,
 };
-use roost_proto::v1::{Code, Error as Refusal};
+use roost_proto::v1::{Code, Error as Rejection};
 
 use super::settings::LockUse;
 use super::{devices, lifecycle, settings};
 use crate::shard::engine::apply_context::{DAY_MS, Step};
-use crate::shard::engine::rejection::{done, refusal, refused, refused_for};
+use crate::shard::engine::rejection::{done, rejected, rejected_for, rejection};
 use crate::shard::engine::timers;
 use crate::shard::engine::timers::valid_until_ms;
 use crate::storage::Error;
@@ -36,7 +36,7 @@ const PAUSE_MAX_MS: u64 = 60 * 60 * 1000;
 /// Records a request for a PIN, and the job that sends the PIN.
 pub(crate) fn request_pin(step: &mut Step<'_, '_>, request: &RequestPin) -> Result<Outcome, Error> {
     if !request.user.starts_with('+') {
-        return Ok(refused(Code::Invalid, "only phone numbers can sign up"));
+        return Ok(rejected(Code::Invalid, "only phone numbers can sign up"));
     }
     let number = step.hash(&request.user);
     let known = row(step, number)?;
@@ -46,7 +46,7 @@ pub(crate) fn request_pin(step: &mut Step<'_, '_>, request: &RequestPin) -> Resu
         return Ok(if row.requests[at].call == request.call {
             done(false)
         } else {
-            refused(Code::AlreadyExists, "this PIN was requested before")
+            rejected(Code::AlreadyExists, "this PIN was requested before")
         });
     }
     let now = step.now();
@@ -105,15 +105,15 @@ pub(crate) fn register(step: &mut Step<'_, '_>, new: &Register) -> Result<Outcom
             request.attempts.push(new.attempt);
             put(step, number, &row);
         }
-        return Ok(refused(Code::WrongPin, "the PIN is wrong"));
+        return Ok(rejected(Code::WrongPin, "the PIN is wrong"));
     }
     request.closed = true;
     let mut user = match lifecycle::open(step, &new.user)? {
         Ok(user) if user.suspended => {
-            return Ok(refused(Code::Suspended, "the account is suspended"));
+            return Ok(rejected(Code::Suspended, "the account is suspended"));
         }
         Ok(user) => user,
-        Err(refused) => return Ok(refused),
+        Err(rejected) => return Ok(rejected),
     };
     if settings::is_abandoned(step, &new.user)? {
         let former = user.devices.clone();
@@ -124,18 +124,18 @@ pub(crate) fn register(step: &mut Step<'_, '_>, new: &Register) -> Result<Outcom
         // A long queue is deleted in several steps. Until then the requester has to try again.
         user = match lifecycle::open(step, &new.user)? {
             Ok(user) => user,
-            Err(refused) => return Ok(refused),
+            Err(rejected) => return Ok(rejected),
         };
         settings::keep_former(step, &new.user, &former, Code::RegisteredElsewhere)?;
     }
-    if let Err(refusal) = settings::open_lock(
+    if let Err(rejection) = settings::open_lock(
         step,
         &new.user,
         &user,
         &new.lock_hash,
         LockUse::Registration,
     )? {
-        return Ok(refused_for(refusal));
+        return Ok(rejected_for(rejection));
     }
     put(step, number, &row);
     let mut added = devices::replace(step, new, user)?;
@@ -201,21 +201,21 @@ fn find(row: &SignUp, request: &[u8]) -> Option<usize> {
 }
 
 fn too_many(wait_ms: u64, why: &str) -> Outcome {
-    refused_for(Refusal {
+    rejected_for(Rejection {
         retry_after_ms: wait_ms,
-        ..refusal(Code::TooManyRequests, why)
+        ..rejection(Code::TooManyRequests, why)
     })
 }
 
 fn expired() -> Outcome {
-    refused(
+    rejected(
         Code::PinExpired,
         "the PIN has expired, or was entered wrongly too often: request another one",
     )
 }
 
 fn plan_forgetting(step: &mut Step<'_, '_>, number: UserHash, requested_ms: u64) {
-    let job = job::Job::ForgetSignUp(number.0.to_vec().into());
+    let job = job::Job::ExpireSignUp(number.0.to_vec().into());
     timers::add(step, requested_ms.saturating_add(KEPT_MS), job);
 }
 

@@ -3,30 +3,30 @@
 //! One shard keeps the whole budget, wherever the phone numbers belong: a number's own shard can be computed by everybody, and a part for
 //! each shard would be used up on purpose. `limiter/sms.rs` says which shard it is.
 
-use roost_proto::storage::{Applied, Limits, Outcome, TakeText};
-use roost_proto::v1::{Code, Error as Refusal};
+use roost_proto::storage::{Applied, Limits, Outcome, ReserveSms};
+use roost_proto::v1::{Code, Error as Rejection};
 
 use crate::shard::engine::apply_context::{DAY_MS, Step, day};
-use crate::shard::engine::rejection::{done, refusal, refused_for};
+use crate::shard::engine::rejection::{done, rejected_for, rejection};
 
 /// Reserves one SMS in today's budget (UTC, shard time), or refunds one. A repeated command counts
 /// once, unless another one came between.
-pub(crate) fn take_text(step: &mut Step<'_, '_>, text: &TakeText) -> Outcome {
-    if step.sums.last_text == text.request {
+pub(crate) fn take_text(step: &mut Step<'_, '_>, text: &ReserveSms) -> Outcome {
+    if step.sums.last_sms_request == text.request {
         return done(false);
     }
     if text.is_refund {
-        if step.sums.texts_day == step.today() {
-            step.sums.texts = step.sums.texts.saturating_sub(1);
+        if step.sums.sms_day == step.today() {
+            step.sums.sms_count = step.sums.sms_count.saturating_sub(1);
         }
-        step.sums.last_text = text.request;
+        step.sums.last_sms_request = text.request;
         return done(false);
     }
     match take(&mut step.sums, &step.limits, text.request) {
         Ok(()) => done(false),
-        Err(wait_ms) => refused_for(Refusal {
+        Err(wait_ms) => rejected_for(Rejection {
             retry_after_ms: wait_ms,
-            ..refusal(Code::TooManyRequests, "no more PINs can be sent today")
+            ..rejection(Code::TooManyRequests, "no more PINs can be sent today")
         }),
     }
 }
@@ -34,16 +34,16 @@ pub(crate) fn take_text(step: &mut Step<'_, '_>, text: &TakeText) -> Outcome {
 /// An error is the time until the next day's budget, milliseconds.
 fn take(sums: &mut Applied, limits: &Limits, request: u64) -> Result<(), u64> {
     let today = day(sums.time_ms);
-    let taken = if sums.texts_day == today {
-        sums.texts
+    let taken = if sums.sms_day == today {
+        sums.sms_count
     } else {
         0
     };
-    if taken >= limits.texts_per_day_max {
+    if taken >= limits.sms_per_day_max {
         return Err(DAY_MS - sums.time_ms % DAY_MS);
     }
-    (sums.texts_day, sums.texts) = (today, taken + 1);
-    sums.last_text = request;
+    (sums.sms_day, sums.sms_count) = (today, taken + 1);
+    sums.last_sms_request = request;
     Ok(())
 }
 
@@ -54,7 +54,7 @@ mod tests {
     #[test]
     fn each_day_has_its_budget() {
         let limits = Limits {
-            texts_per_day_max: 2,
+            sms_per_day_max: 2,
             ..Limits::default()
         };
         let mut sums = Applied {
@@ -66,6 +66,6 @@ mod tests {
         assert_eq!(take(&mut sums), Err(DAY_MS - 1));
         sums.time_ms += DAY_MS - 1;
         assert_eq!(take(&mut sums), Ok(()), "the next day");
-        assert_eq!((sums.texts_day, sums.texts), (20_001, 1));
+        assert_eq!((sums.sms_day, sums.sms_count), (20_001, 1));
     }
 }

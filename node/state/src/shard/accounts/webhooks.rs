@@ -39,7 +39,7 @@ pub fn message_id(envelope: &Envelope) -> Bytes {
     Bytes::copy_from_slice(&hash[..16])
 }
 
-/// Plans a call for a new entry, and sets its `about_id`. The caller stores `user`.
+/// Plans a call for a new entry, and sets its `relates_to_id`. The caller stores `user`.
 pub(crate) fn note(
     step: &mut Step<'_, '_>,
     name: &str,
@@ -78,15 +78,15 @@ fn index(
     let conversation = message_index::conversation(step.secret, envelope);
     let key = |page, place| Key::MessageId(home, name, page, conversation, place);
     // Outside groups, the service's own messages have their places in another queue.
-    let about = envelope.about.as_deref();
+    let about = envelope.relates_to.as_deref();
     if let Some(about) = about.filter(|it| !envelope.group.is_empty() || it.author != name) {
-        let place = about.place.unwrap_or_default().seq;
+        let place = about.message_ref.unwrap_or_default().seq;
         let found: Option<MessageId> = step.txn.row(&key(page, place))?;
         let found = found.or(step.txn.row(&key(previous, place))?);
-        envelope.about_id = found.unwrap_or_default().id;
+        envelope.relates_to_id = found.unwrap_or_default().id;
     }
     let (place, id) = (
-        envelope.place.map_or(seq, |it| it.seq),
+        envelope.message_ref.map_or(seq, |it| it.seq),
         message_id(envelope),
     );
     step.txn.put_row(&key(page, place), &MessageId { id });

@@ -199,7 +199,7 @@ pub(crate) fn level_after(sums: &Applied, batch: &Batch) -> Result<u32, Error> {
 
 /// How far the time that clients are told is behind shard time, when shard time is `ahead_ms` ahead of the nodes'
 /// clocks. This is `ahead_ms`, but at most half of the dedup window. A message that is dated more than a window before
-/// shard time is refused for good, so without this bound nothing could be sent after the clocks jumped by years.
+/// shard time is rejected for good, so without this bound nothing could be sent after the clocks jumped by years.
 #[must_use]
 pub fn clients_behind_ms(ahead_ms: u64, dedup_window_ms: u64) -> u64 {
     ahead_ms.min(dedup_window_ms / 2)

@@ -18,13 +18,13 @@ use roost_base::types::ShardId;
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
     GroupMessage, Membership, MessageCopy, Number, OutboxHead, OutboxItem, OutboxRow, OutboxTrim,
-    Outcome, Recipient, SubscriptionStep, User,
+    Outcome, Recipient, SubscriptionChange, User,
 };
 use roost_proto::v1::{Code, Envelope, Receipt, Status, Subscription};
 
 use super::apply_context::Step;
 use super::numbered_rows;
-use super::rejection::{done, refused};
+use super::rejection::{done, rejected};
 use crate::shard::queue::entries::entry_bytes;
 use crate::storage::Error;
 use crate::storage::keys::{Home, Key};
@@ -67,7 +67,7 @@ pub(crate) fn owe(step: &mut Step<'_, '_>, receipts: Vec<Owed>) -> Result<bool, 
             None => None,
         };
         let moves = row.as_ref().is_some_and(|row| row.moving.is_some());
-        let needs_room = !moves && !matches!(receipt, Content::GroupAnswer(_));
+        let needs_room = !moves && !matches!(receipt, Content::GroupResponse(_));
         *wanted.entry(step.shard_of(to)).or_default() += u64::from(needs_room);
         newest.push(row);
     }
@@ -188,9 +188,9 @@ pub(crate) fn say(
     for &word in said {
         let item = OutboxItem {
             to: to.to_owned(),
-            content: Some(Content::Subscription(SubscriptionStep {
+            content: Some(Content::Subscription(SubscriptionChange {
                 from: from.to_owned(),
-                step: word.into(),
+                action: word.into(),
             })),
         };
         let head = head(step, destination)?;
@@ -214,7 +214,7 @@ pub(crate) fn backlog(step: &mut Step<'_, '_>, shard: ShardId) -> Result<u64, Er
 
 /// The outcome of a command whose receipts have no room in the outbox.
 pub(crate) fn full() -> Outcome {
-    refused(Code::Overloaded, "too many receipts wait for another shard")
+    rejected(Code::Overloaded, "too many receipts wait for another shard")
 }
 
 /// A receipt of a user for a sender, without the entries that it is about.
@@ -239,7 +239,7 @@ pub(crate) fn watermark(name: &str, user: &User, status: Status, up_to_seq: u64)
 
 /// Whether a receipt is a watermark. Watermarks replace their earlier row; other receipts are added.
 pub(crate) fn is_watermark(receipt: &Receipt) -> bool {
-    matches!(receipt.status(), Status::Delivered | Status::Read) && receipt.exactly.is_empty()
+    matches!(receipt.status(), Status::Delivered | Status::Read) && receipt.ranges.is_empty()
 }
 
 /// Deletes rows that the destination has committed, in a bounded step.

@@ -32,7 +32,7 @@ pub(crate) fn take(step: &mut Step<'_, '_>, inbound: &Inbound) -> Result<Outcome
             Some(Content::Subscription(said)) => contacts::hear(step, &item.to, said)?,
             Some(Content::GroupMessage(message)) => fan_out::deliver(step, message)?,
             Some(Content::GroupReceipt(receipt)) => group_receipts::take(step, &item.to, receipt)?,
-            Some(Content::GroupAnswer(answer)) => management::hear(step, &item.to, answer)?,
+            Some(Content::GroupResponse(response)) => management::hear(step, &item.to, response)?,
             Some(Content::Undelivered(what)) => notices::tell_undelivered(step, &item.to, what)?,
             Some(Content::ContactCheck(theirs)) => contacts::check(step, &item.to, theirs)?,
             Some(Content::Recovered(shard)) => reconcile::start_with(step, *shard)?,

@@ -103,7 +103,7 @@ fn ids<'k>(
         return Ok(());
     };
     let sender: Option<&Sender> = step.txn.look(&pair.key(home))?;
-    let parts = sender.into_iter().flat_map(|sender| &sender.parts);
+    let parts = sender.into_iter().flat_map(|sender| &sender.segments);
     for &part in parts.rev().take(PARTS_MAX) {
         let ids = send.items.iter().map(|item| &item.id);
         let ids = ids.filter(|id| check_message_id(id).is_ok());

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use foldhash::fast::RandomState;
 use indexmap::IndexMap;
 use prost::Message;
-use roost_proto::storage::{Applied, OutboxHead, QueueShare, Sender, SenderUse, User};
+use roost_proto::storage::{Applied, DedupUsage, OutboxHead, QueueShare, Sender, User};
 
 use crate::storage::keys::Key;
 use crate::storage::value;
@@ -21,7 +21,7 @@ pub struct KnownRows {
     applied: RowTable<Applied>,
     users: RowTable<User>,
     senders: RowTable<Sender>,
-    uses: RowTable<SenderUse>,
+    uses: RowTable<DedupUsage>,
     shares: RowTable<QueueShare>,
     heads: RowTable<OutboxHead>,
 }
@@ -105,7 +105,7 @@ tables!(
     Applied => applied,
     User => users,
     Sender => senders,
-    SenderUse => uses,
+    DedupUsage => uses,
     QueueShare => shares,
     OutboxHead => heads
 );

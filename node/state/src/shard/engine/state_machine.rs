@@ -9,7 +9,7 @@ use roost_proto::v1::Code;
 
 use super::apply_context::Step;
 use super::effects::Effects;
-use super::rejection::{done, refused};
+use super::rejection::{done, rejected};
 use super::txn::Txn;
 use super::{outbox, outbox_inbound, prefetch, timer_jobs};
 use crate::shard::accounts::{
@@ -28,7 +28,7 @@ pub trait Machine: Send + Sync + 'static {
     /// the log position.
     ///
     /// # Errors
-    /// Only errors of the store. A refused command is an outcome, not an error.
+    /// Only errors of the store. A rejected command is an outcome, not an error.
     fn apply(&self, txn: &mut Txn<'_>, batch: &Batch) -> Result<BatchOutcome, Error>;
 
     /// Advances the numbers that others remember, before the state is served after a recovery or a
@@ -96,11 +96,11 @@ impl Machine for UserShard {
 
 fn dispatch(step: &mut Step<'_, '_>, command: &Command) -> Result<Outcome, Error> {
     let Some(command) = &command.command else {
-        return Ok(refused(Code::Internal, "an empty command"));
+        return Ok(rejected(Code::Internal, "an empty command"));
     };
     let subject = admission::command(command).subject;
     if subject.is_some_and(|user| !step.owns(user)) {
-        return Ok(refused(
+        return Ok(rejected(
             Code::Invalid,
             "the user id is malformed or belongs to another shard",
         ));
@@ -119,12 +119,12 @@ fn dispatch(step: &mut Step<'_, '_>, command: &Command) -> Result<Outcome, Error
         Kind::OutboxTrim(trim) => outbox::trim(step, trim),
         Kind::SweepIds(_) => dedup_sweep::sweep(step),
         Kind::RequestPin(request) => sign_up::request_pin(step, request),
-        Kind::TakeText(take) => Ok(sms_budget::take_text(step, take)),
+        Kind::ReserveSms(take) => Ok(sms_budget::take_text(step, take)),
         Kind::LookUp(up) => lookup_budget::look_up(step, up),
         Kind::Register(register) => sign_up::register(step, register),
         Kind::CreateLink(link) => settings::create_link(step, link),
         Kind::RenameDevice(rename) => devices::rename(step, rename),
-        Kind::SeeDevice(see) => devices::see(step, see),
+        Kind::TouchDevice(see) => devices::see(step, see),
         Kind::SetBlocked(set) => settings::set_blocked(step, set),
         Kind::SetLock(set) => settings::set_lock(step, set),
         Kind::Suspend(suspend) => settings::suspend(step, suspend),
@@ -141,23 +141,23 @@ fn dispatch(step: &mut Step<'_, '_>, command: &Command) -> Result<Outcome, Error
         Kind::ChangeMedia(change) => media::change(step, change),
         Kind::AddAppUser(add) => app_users::add(step, add),
         Kind::ChangeService(change) => service_accounts::change(step, change),
-        Kind::Compare(_) => {
+        Kind::CheckConsistency(_) => {
             step.effects.freezes = true;
             Ok(done(false))
         }
-        Kind::Found(_)
+        Kind::Bootstrap(_)
         | Kind::RaiseLevel(_)
-        | Kind::NoteBackup(_)
-        | Kind::ChangeAdminToken(_)
+        | Kind::RecordBackup(_)
+        | Kind::RotateAdminToken(_)
         | Kind::UpdateNode(_)
         | Kind::JoinNode(_)
-        | Kind::SetStanding(_)
+        | Kind::SetNodeState(_)
         | Kind::RetireNode(_)
         | Kind::StartMove(_)
         | Kind::CancelMove(_)
         | Kind::FinishMove(_)
         | Kind::PreferLeader(_)
         | Kind::RecoverShard(_)
-        | Kind::PauseMoves(_) => Ok(refused(Code::Internal, "a command for the meta shard")),
+        | Kind::PauseMoves(_) => Ok(rejected(Code::Internal, "a command for the meta shard")),
     }
 }

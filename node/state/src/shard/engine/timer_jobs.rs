@@ -7,7 +7,7 @@ use roost_proto::storage::{FinishJob, Job, JobId, Outcome, RunJob, job};
 use roost_proto::v1::Code;
 
 use super::apply_context::Step;
-use super::rejection::{done, refused};
+use super::rejection::{done, rejected};
 use super::timers;
 use super::timers::{expires_ms, is_external};
 use crate::shard::accounts::{devices, media, push_targets, sign_up, webhooks};
@@ -47,11 +47,11 @@ pub(crate) fn run(step: &mut Step<'_, '_>, run: &RunJob) -> Result<Outcome, Erro
 fn run_one(step: &mut Step<'_, '_>, id: JobId, job: &Job) -> Result<(), Error> {
     timers::remove(step, id);
     match &job.job {
-        Some(job::Job::ForgetSignUp(user)) => sign_up::forget(step, user),
+        Some(job::Job::ExpireSignUp(user)) => sign_up::forget(step, user),
         Some(job::Job::CheckDevices(user)) => devices::remove_idle(step, user),
         Some(job::Job::Wake(wake)) => push_targets::give_up(step, id, wake),
-        Some(job::Job::TendGroup(group)) => management::tend(step, group),
-        Some(job::Job::EndFiles(user)) => media::end(step, user),
+        Some(job::Job::MaintainGroup(group)) => management::tend(step, group),
+        Some(job::Job::ExpireFiles(user)) => media::end(step, user),
         Some(job::Job::CallWebhook(service)) => webhooks::go_on(step, service, id, None),
         Some(job::Job::Reconcile(scan)) => reconcile::run(step, id, scan),
         Some(job::Job::SendPin(_)) | None => Ok(()),
@@ -65,7 +65,7 @@ pub(crate) fn finish(step: &mut Step<'_, '_>, finish: &FinishJob) -> Result<Outc
         return Ok(done(false));
     };
     let Some(expires_ms) = expires_ms(&job) else {
-        return Ok(refused(Code::Invalid, "not an external job"));
+        return Ok(rejected(Code::Invalid, "not an external job"));
     };
     timers::remove(step, id);
     // The new time is always another one, so that repeating this command changes nothing.

@@ -49,7 +49,7 @@ pub(crate) fn tend_by(step: &mut Step<'_, '_>, group: &str, user: &mut User, due
     if let Some(later) = user.group_job {
         remove(step, later);
     }
-    let job = job::Job::TendGroup(group.to_owned());
+    let job = job::Job::MaintainGroup(group.to_owned());
     user.group_job = Some(add(step, due_ms, job));
 }
 

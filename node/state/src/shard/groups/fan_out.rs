@@ -9,17 +9,17 @@ use prost::Message as _;
 use roost_base::types::UserHash;
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
-    GroupAnswer, GroupMessage, GroupRow, MemberRow, Membership, Recipient, User,
+    GroupMessage, GroupResponse, GroupRow, MemberRow, Membership, Recipient, User,
 };
 use roost_proto::v1::{
-    Code, Cursor, Envelope, Error as Refusal, GroupNotice, GroupRole, Kind, Notice,
+    Code, Cursor, Envelope, Error as Rejection, GroupNotice, GroupRole, Kind, Notice,
     UndeliveredNotice, notice,
 };
 
 use super::group_receipts;
 use super::memberships::{self, Member};
 use crate::shard::engine::apply_context::Step;
-use crate::shard::engine::rejection::refusal;
+use crate::shard::engine::rejection::rejection;
 use crate::shard::engine::{numbered_rows, outbox};
 use crate::shard::queue::eviction::Vacancy;
 use crate::shard::queue::{entries, eviction, redaction};
@@ -38,7 +38,7 @@ pub(crate) fn members(step: &Step<'_, '_>, group: &str) -> Result<Vec<(u64, Memb
 /// What a command knows of one sender in a group, for all of its messages.
 pub(crate) struct Writer {
     /// The sender's number and row, or why nothing is taken.
-    sender: Result<(u64, MemberRow), Refusal>,
+    sender: Result<(u64, MemberRow), Rejection>,
     others: Vec<Recipient>,
 }
 
@@ -49,10 +49,10 @@ impl Writer {
         let mut members = members(step, group)?;
         let sender = members.iter().position(|(_, member)| member.user == user);
         let sender = match sender.map(|sender| members.remove(sender)) {
-            None => Err(refusal(Code::NotFound, NOT_A_MEMBER)),
+            None => Err(rejection(Code::NotFound, NOT_A_MEMBER)),
             Some((_, member)) if row.only_admins_post && member.role() < GroupRole::Admin => {
                 let why = "only administrators write to this group";
-                Err(refusal(Code::Forbidden, why))
+                Err(rejection(Code::Forbidden, why))
             }
             Some(sender) => Ok(sender),
         };
@@ -76,14 +76,14 @@ pub(crate) fn post(
     writer: &Writer,
     envelope: Envelope,
     ttl_ms: u64,
-) -> Result<Result<(), Refusal>, Error> {
+) -> Result<Result<(), Rejection>, Error> {
     let (number, sender) = match &writer.sender {
         Ok((number, sender)) => (*number, sender),
-        Err(refusal) => return Ok(Err(refusal.clone())),
+        Err(rejection) => return Ok(Err(rejection.clone())),
     };
-    let about = envelope.about.as_deref();
-    if let Err(refused) = redaction::check_in_group(step, group, (number, sender.role()), about)? {
-        return Ok(Err(refused));
+    let about = envelope.relates_to.as_deref();
+    if let Err(rejected) = redaction::check_in_group(step, group, (number, sender.role()), about)? {
+        return Ok(Err(rejected));
     }
     group_receipts::begin(step, group, user, number, &writer.others)?;
     let envelope = placed(group, user, envelope);
@@ -101,7 +101,7 @@ pub(crate) fn placed(group: &str, user: &mut User, envelope: Envelope) -> Envelo
     user.next_seq += 1;
     Envelope {
         group: group.to_owned(),
-        place: Some(place),
+        message_ref: Some(place),
         ..envelope
     }
 }
@@ -115,11 +115,11 @@ pub(crate) fn send(
 ) -> Result<Vec<String>, Error> {
     let without_room = outbox::without_room(step, to, envelope)?;
     if without_room.is_empty() {
-        outbox::post(step, to, envelope, ttl_ms, Membership::GoesOn)?;
+        outbox::post(step, to, envelope, ttl_ms, Membership::Unchanged)?;
     } else {
         let reached = to.iter().filter(|it| !without_room.contains(&it.user));
         let reached: Vec<_> = reached.cloned().collect();
-        outbox::post(step, &reached, envelope, ttl_ms, Membership::GoesOn)?;
+        outbox::post(step, &reached, envelope, ttl_ms, Membership::Unchanged)?;
     }
     Ok(without_room)
 }
@@ -131,16 +131,19 @@ pub(crate) fn deliver(step: &mut Step<'_, '_>, message: &GroupMessage) -> Result
         return Ok(false);
     };
     let ttl_ms = message.expires_ms.saturating_sub(step.now());
-    let (told, place) = (change_in(envelope), envelope.place.unwrap_or_default());
-    let mut answer = GroupAnswer {
+    let (told, place) = (
+        change_in(envelope),
+        envelope.message_ref.unwrap_or_default(),
+    );
+    let mut response = GroupResponse {
         incarnation: place.incarnation,
         // A check is no message, so nobody waits for its ticks.
-        place: if message.membership() == Membership::Check {
+        message_ref: if message.membership() == Membership::Check {
             0
         } else {
             place.seq
         },
-        ..GroupAnswer::default()
+        ..GroupResponse::default()
     };
     // A notice counts for the user who has changed the group, so more groups give no larger share.
     let holder = step.hash(told.as_ref().map_or(&envelope.from, |told| &told.by));
@@ -162,7 +165,7 @@ pub(crate) fn deliver(step: &mut Step<'_, '_>, message: &GroupMessage) -> Result
             recipient,
             membership,
             told.as_ref(),
-            &mut answer,
+            &mut response,
         )?;
         if !is_member || membership == Membership::Check {
             continue;
@@ -180,9 +183,9 @@ pub(crate) fn deliver(step: &mut Step<'_, '_>, message: &GroupMessage) -> Result
         }
     }
     tell_undelivered(step, &envelope.group, envelope, full)?;
-    if !(answer.joined.is_empty() && answer.absent.is_empty()) {
-        let answer = Content::GroupAnswer(answer);
-        outbox::owe(step, vec![(envelope.group.clone(), answer)])?;
+    if !(response.joined.is_empty() && response.absent.is_empty()) {
+        let response = Content::GroupResponse(response);
+        outbox::owe(step, vec![(envelope.group.clone(), response)])?;
     }
     Ok(true)
 }
@@ -195,12 +198,12 @@ fn update_membership(
     recipient: &Recipient,
     membership: Membership,
     told: Option<&GroupNotice>,
-    answer: &mut GroupAnswer,
+    response: &mut GroupResponse,
 ) -> Result<bool, Error> {
     let joined = match membership {
-        Membership::Ends => return memberships::end(step, member),
-        Membership::Begins => memberships::begin(step, member, told)?,
-        Membership::GoesOn | Membership::Check => {
+        Membership::Leave => return memberships::end(step, member),
+        Membership::Join => memberships::begin(step, member, told)?,
+        Membership::Unchanged | Membership::Check => {
             if memberships::goes_on(step, member, told)? {
                 return Ok(true);
             }
@@ -208,8 +211,10 @@ fn update_membership(
         }
     };
     match &joined {
-        Some(row) => answer.joined.push(memberships::recipient(member.user, row)),
-        None => answer.absent.push(recipient.clone()),
+        Some(row) => response
+            .joined
+            .push(memberships::recipient(member.user, row)),
+        None => response.absent.push(recipient.clone()),
     }
     Ok(joined.is_some())
 }
@@ -289,9 +294,9 @@ fn change_in(envelope: &Envelope) -> Option<GroupNotice> {
 fn shown_to(told: &GroupNotice, user: &str, membership: Membership) -> Bytes {
     let (mut told, user) = (told.clone(), vec![user.to_owned()]);
     match membership {
-        Membership::Begins => told.added = user,
-        Membership::GoesOn | Membership::Check => {}
-        Membership::Ends => told.removed = user,
+        Membership::Join => told.added = user,
+        Membership::Unchanged | Membership::Check => {}
+        Membership::Leave => told.removed = user,
     }
     body(told)
 }

@@ -14,7 +14,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use roost_proto::storage::outbox_item::Content;
-use roost_proto::storage::{GroupReceipt, GroupTicks, MemberRow, Recipient, User};
+use roost_proto::storage::{GroupReceipt, GroupReceipts, MemberRow, Recipient, User};
 use roost_proto::v1::{self, Receipt, Status};
 
 use crate::shard::engine::apply_context::{DAY_MS, Step};
@@ -82,11 +82,11 @@ pub(crate) fn begin(
     for recipient in recipients {
         add(&mut set, recipient.number);
     }
-    let ticks = GroupTicks {
+    let ticks = GroupReceipts {
         sender,
         recipients: set.into(),
         accepted_ms: step.now(),
-        ..GroupTicks::default()
+        ..GroupReceipts::default()
     };
     let key = Key::GroupTicks(step.home(), group, seq);
     step.txn.put_new_row(&key, &ticks);
@@ -181,18 +181,18 @@ pub(crate) fn drop_recipients(
 
 /// The status of a message to a group.
 pub(crate) fn status(step: &Step<'_, '_>, group: &str, seq: u64) -> Result<Status, Error> {
-    let ticks: Option<GroupTicks> = step.txn.row(&Key::GroupTicks(step.home(), group, seq))?;
+    let ticks: Option<GroupReceipts> = step.txn.row(&Key::GroupTicks(step.home(), group, seq))?;
     Ok(ticks.as_ref().map_or(Status::Accepted, status_of))
 }
 
-/// Whether the member with this number is in a set of [`GroupTicks`], if it was a member when the message came.
+/// Whether the member with this number is in a set of [`GroupReceipts`], if it was a member when the message came.
 #[must_use]
 pub fn is_in(members: &[u8], number: u64) -> bool {
     let (byte, bit) = bit_of(number);
     members.get(byte).is_some_and(|byte| byte & bit != 0)
 }
 
-/// The number of members in a set of [`GroupTicks`].
+/// The number of members in a set of [`GroupReceipts`].
 #[must_use]
 pub fn count(members: &[u8]) -> u32 {
     members.iter().map(|byte| byte.count_ones()).sum()
@@ -227,7 +227,7 @@ fn set(
 }
 
 /// False if the mark changes nothing.
-fn mark_one(ticks: &mut GroupTicks, member: u64, mark: Mark) -> bool {
+fn mark_one(ticks: &mut GroupReceipts, member: u64, mark: Mark) -> bool {
     let change = |members: &mut Bytes, change: fn(&mut Vec<u8>, u64)| {
         let mut set = members.to_vec();
         change(&mut set, member);
@@ -255,7 +255,7 @@ fn tell(step: &mut Step<'_, '_>, group: &str, user: &User, reached: Reached) -> 
             continue;
         };
         let receipt = Receipt {
-            exactly,
+            ranges: exactly,
             ..outbox::receipt(group, user, status)
         };
         if !outbox::owe(step, vec![(sender.user, Content::Receipt(receipt))])? {
@@ -270,7 +270,7 @@ fn rows(
     group: &str,
     seqs: Range<u64>,
     max: usize,
-) -> Result<Vec<(u64, GroupTicks)>, Error> {
+) -> Result<Vec<(u64, GroupReceipts)>, Error> {
     let home = step.home();
     let key = |seq| Key::GroupTicks(home, group, seq);
     let rows = numbered_rows::rows(&*step.txn, seqs, key);
@@ -278,7 +278,7 @@ fn rows(
 }
 
 /// A message that was for nobody stays accepted. If all who were to get it are gone, it counts as delivered, but never as read.
-fn status_of(ticks: &GroupTicks) -> Status {
+fn status_of(ticks: &GroupReceipts) -> Status {
     let all_are_in = |members: &[u8]| {
         let mut wanted = ticks.recipients.iter().enumerate();
         wanted.all(|(at, byte)| byte & !members.get(at).copied().unwrap_or(0) == 0)

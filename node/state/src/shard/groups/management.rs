@@ -13,7 +13,7 @@ use roost_base::types::{APP_GROUP, UserId};
 use roost_proto::accounts::Profile;
 use roost_proto::storage::change_group::Action;
 use roost_proto::storage::{
-    ChangeGroup, GroupAnswer, GroupEdit, Joining, MemberRow, Membership, Outcome, Recipient,
+    ChangeGroup, GroupEdit, GroupResponse, JoinState, MemberRow, Membership, Outcome, Recipient,
 };
 use roost_proto::v1::{Code, Cursor, Envelope, GroupNotice, GroupRole, Kind};
 
@@ -23,7 +23,7 @@ use super::group_receipts::MEMBERS_MAX;
 use super::members::{Roster, is_person, only_removes, shown_member};
 use crate::shard::accounts::erasure;
 use crate::shard::engine::apply_context::{DAY_MS, Step};
-use crate::shard::engine::rejection::{done, refused};
+use crate::shard::engine::rejection::{done, rejected};
 use crate::shard::engine::{outbox, timers};
 use crate::storage::Error;
 use crate::storage::keys::Key;
@@ -53,10 +53,10 @@ pub(crate) fn change(step: &mut Step<'_, '_>, change: &ChangeGroup) -> Result<Ou
     let (name, by) = (&change.group, &change.by);
     let action = change.action.as_ref();
     let Some(action) = action.filter(|_| UserId::is_group(name) && is_person(by)) else {
-        return Ok(refused(Code::Invalid, "this is no change of a group"));
+        return Ok(rejected(Code::Invalid, "this is no change of a group"));
     };
     if let Some(why) = flaw(name, action) {
-        return Ok(refused(Code::Invalid, why));
+        return Ok(rejected(Code::Invalid, why));
     }
     let before = match (step.txn.user(name)?, action) {
         // The command was applied before.
@@ -64,7 +64,7 @@ pub(crate) fn change(step: &mut Step<'_, '_>, change: &ChangeGroup) -> Result<Ou
         (Some(user), _) => Roster::load(step, name, user)?,
         (None, Action::Create(_)) => Roster::new(step, name)?,
         (None, Action::Manage(edit)) if adds_a_member(edit) => Roster::new(step, name)?,
-        (None, _) => return Ok(refused(Code::NotFound, NOT_A_MEMBER)),
+        (None, _) => return Ok(rejected(Code::NotFound, NOT_A_MEMBER)),
     };
     let mut after = before.clone();
     let nothing = GroupEdit::default();
@@ -77,7 +77,7 @@ pub(crate) fn change(step: &mut Step<'_, '_>, change: &ChangeGroup) -> Result<Ou
         Action::Manage(edit) => apply(step, &before, after, by, edit),
         Action::Edit(edit) => match before.check_right(by, edit) {
             Ok(()) => apply(step, &before, after, by, edit),
-            Err(refusal) => Ok(refusal),
+            Err(rejection) => Ok(rejection),
         },
         // Members are not told of a new code.
         Action::Invite(hash) => Ok(before.check_right(by, &nothing).err().unwrap_or_else(|| {
@@ -86,14 +86,14 @@ pub(crate) fn change(step: &mut Step<'_, '_>, change: &ChangeGroup) -> Result<Ou
             done(false)
         })),
         Action::Join(hash) if hash.is_empty() || *hash != before.row.invite_hash => {
-            Ok(refused(Code::NotFound, "this invitation is not valid"))
+            Ok(rejected(Code::NotFound, "this invitation is not valid"))
         }
-        Action::Join(_) if !after.add(&[by], by) => Ok(refused(Code::QueueFull, FULL)),
+        Action::Join(_) if !after.add(&[by], by) => Ok(rejected(Code::QueueFull, FULL)),
         Action::Join(_) => apply(step, &before, after, by, &nothing),
     }
 }
 
-/// Why an action is refused before any row is read.
+/// Why an action is rejected before any row is read.
 fn flaw(group: &str, action: &Action) -> Option<&'static str> {
     let is_of_app = group.starts_with(APP_GROUP);
     let edit = match action {
@@ -128,12 +128,12 @@ fn apply(
     edit: &GroupEdit,
 ) -> Result<Outcome, Error> {
     if !after.apply(by, edit) {
-        return Ok(refused(Code::QueueFull, FULL));
+        return Ok(rejected(Code::QueueFull, FULL));
     }
     let profile_key = Key::Profile(step.home(), &before.name);
-    let profile = edit.picture.as_ref().map(|new| Profile {
-        picture: new.picture.clone(),
-        picture_type: new.picture_type.clone(),
+    let profile = edit.avatar.as_ref().map(|new| Profile {
+        avatar: new.avatar.clone(),
+        avatar_type: new.avatar_type.clone(),
         ..Profile::default()
     });
     // A repeated command sends no second notice.
@@ -147,7 +147,7 @@ fn apply(
         };
         let told = GroupNotice {
             by: by.to_owned(),
-            has_new_picture,
+            has_new_avatar: has_new_picture,
             ..GroupNotice::default()
         };
         if !store(step, before, &mut after, told, cause)? {
@@ -166,34 +166,34 @@ fn apply(
 pub(crate) fn hear(
     step: &mut Step<'_, '_>,
     name: &str,
-    answer: &GroupAnswer,
+    response: &GroupResponse,
 ) -> Result<bool, Error> {
     if !step.owns(name) {
         return Ok(false);
     }
     let user = step.txn.user(name)?.filter(|user| user.is_group);
-    let Some(user) = user.filter(|user| user.incarnation == answer.incarnation) else {
-        end_unlisted(step, name, answer.incarnation, &answer.joined)?;
+    let Some(user) = user.filter(|user| user.incarnation == response.incarnation) else {
+        end_unlisted(step, name, response.incarnation, &response.joined)?;
         return Ok(false);
     };
-    let absent: Vec<u64> = answer.absent.iter().map(|member| member.number).collect();
-    group_receipts::drop_recipients(step, name, &user, answer.place, &absent)?;
+    let absent: Vec<u64> = response.absent.iter().map(|member| member.number).collect();
+    group_receipts::drop_recipients(step, name, &user, response.message_ref, &absent)?;
     let before = Roster::load(step, name, user)?;
     let mut after = before.clone();
     let mut unlisted = Vec::new();
-    for member in &answer.joined {
+    for member in &response.joined {
         let Some(row) = after.member(member) else {
             unlisted.push(member.clone());
             continue;
         };
         row.joined_at = member.joined_at;
-        if row.joining() == Joining::Asked {
-            row.set_joining(Joining::Untold);
+        if row.join_state() == JoinState::Pending {
+            row.set_join_state(JoinState::Unannounced);
         }
     }
-    end_unlisted(step, name, answer.incarnation, &unlisted)?;
+    end_unlisted(step, name, response.incarnation, &unlisted)?;
     let mut told = GroupNotice::default();
-    for member in &answer.absent {
+    for member in &response.absent {
         if after.member(member).is_some() {
             told.by.clone_from(&member.user);
             after.remove(&member.user);
@@ -201,7 +201,7 @@ pub(crate) fn hear(
     }
     after.find_owner();
     if after != before && store(step, &before, &mut after, told, Cause::Answer)? {
-        let is_waiting = |row: &MemberRow| row.joining() == Joining::Asked;
+        let is_waiting = |row: &MemberRow| row.join_state() == JoinState::Pending;
         if after.members.values().any(is_waiting) {
             let due_ms = step.now().saturating_add(NEWS_MS);
             timers::tend_by(step, name, &mut after.user, due_ms);
@@ -255,7 +255,7 @@ fn end_unlisted(
             told,
         );
         let to = std::slice::from_ref(member);
-        outbox::post(step, to, &envelope, NOTICE_TTL_MS, Membership::Ends)?;
+        outbox::post(step, to, &envelope, NOTICE_TTL_MS, Membership::Leave)?;
     }
     Ok(())
 }
@@ -284,7 +284,7 @@ pub(crate) fn tend(step: &mut Step<'_, '_>, name: &str) -> Result<(), Error> {
 /// Why a group changes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Cause {
-    /// A member wants it. Refused if a shard has no room for the news.
+    /// A member wants it. Rejected if a shard has no room for the news.
     Wish,
     /// Nothing keeps a member in a group. The members of a shard without room miss the news, but not the one who is removed.
     Removal,
@@ -373,7 +373,7 @@ fn tell(
             return Ok(false);
         }
     }
-    outbox::post(step, &new, &envelope, NOTICE_TTL_MS, Membership::Begins)?;
+    outbox::post(step, &new, &envelope, NOTICE_TTL_MS, Membership::Join)?;
     if !new.is_empty() {
         // Pays in advance for `tell_news`, which names each new member, twice if they have a role.
         let names = new
@@ -385,7 +385,7 @@ fn tell(
         let bytes = envelope.encoded_len() + names.sum::<usize>();
         step.count_fan_out(after.members.len(), bytes);
     }
-    outbox::post(step, former, &envelope, NOTICE_TTL_MS, Membership::Ends)?;
+    outbox::post(step, former, &envelope, NOTICE_TTL_MS, Membership::Leave)?;
     if let Some(news) = &news {
         let missed = fan_out::send(step, &old, news, NOTICE_TTL_MS)?;
         step.effects.dropped_copies += missed.len() as u64;
@@ -397,8 +397,8 @@ fn tell(
 fn tell_news(step: &mut Step<'_, '_>, group: &mut Roster) -> Result<(), Error> {
     let mut joined: BTreeMap<String, Vec<u64>> = BTreeMap::new();
     for (number, member) in &mut group.members {
-        if member.joining() == Joining::Untold {
-            member.set_joining(Joining::Done);
+        if member.join_state() == JoinState::Unannounced {
+            member.set_join_state(JoinState::Done);
             let by = std::mem::take(&mut member.by);
             joined.entry(by).or_default().push(*number);
             let key = Key::Member(step.home(), &group.name, *number);
@@ -438,7 +438,7 @@ fn notice_at(step: &Step<'_, '_>, place: Cursor, told: GroupNotice) -> Envelope 
     Envelope {
         kind: Kind::Notice.into(),
         group: told.group.clone(),
-        place: Some(place),
+        message_ref: Some(place),
         body: fan_out::body(told),
         sent_at_ms: step.clients_now(),
         ..Envelope::default()

@@ -4,14 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use roost_base::types::{APP_GROUP, UserId};
-use roost_proto::storage::{GroupEdit, GroupRow, Joining, MemberRow, Outcome, Recipient, User};
+use roost_proto::storage::{GroupEdit, GroupRow, JoinState, MemberRow, Outcome, Recipient, User};
 use roost_proto::v1::{Code, GroupMember, GroupNotice, GroupRole};
 
 use super::fan_out::{self, NOT_A_MEMBER};
 use super::group_receipts;
 use crate::shard::accounts::erasure;
 use crate::shard::engine::apply_context::Step;
-use crate::shard::engine::rejection::refused;
+use crate::shard::engine::rejection::rejected;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
@@ -42,7 +42,7 @@ pub fn shown_member(member: &MemberRow) -> GroupMember {
     GroupMember {
         user: member.user.clone(),
         role: member.role,
-        is_invited: member.joining() == Joining::Asked,
+        is_invited: member.join_state() == JoinState::Pending,
     }
 }
 
@@ -111,7 +111,7 @@ impl Roster {
     /// Owners may change everything, administrators everything but roles and owners. Others may leave.
     pub(crate) fn check_right(&self, by: &str, edit: &GroupEdit) -> Result<(), Outcome> {
         let Some(role) = self.role(by) else {
-            return Err(refused(Code::NotFound, NOT_A_MEMBER));
+            return Err(rejected(Code::NotFound, NOT_A_MEMBER));
         };
         let is_owner = |user: &String| self.role(user) == Some(GroupRole::Owner);
         let may = match role {
@@ -122,7 +122,7 @@ impl Roster {
         if may || edit.only_removes(by) {
             Ok(())
         } else {
-            Err(refused(
+            Err(rejected(
                 Code::Forbidden,
                 "this needs an administrator of the group, or for roles an owner",
             ))
@@ -172,7 +172,7 @@ impl Roster {
             let member = MemberRow {
                 user: (*user).to_owned(),
                 role: GroupRole::Member.into(),
-                joining: Joining::Asked.into(),
+                join_state: JoinState::Pending.into(),
                 by: by.to_owned(),
                 since: self.user.next_seq,
                 joined_at: None,
@@ -187,7 +187,7 @@ impl Roster {
     pub(crate) fn begin(&mut self) {
         for member in self.members.values_mut() {
             member.set_role(GroupRole::Owner);
-            member.set_joining(Joining::Done);
+            member.set_join_state(JoinState::Done);
             member.by.clear();
         }
     }
@@ -216,7 +216,8 @@ impl Roster {
         {
             return;
         }
-        let rank = |member: &&mut MemberRow| (member.joining() != Joining::Asked, member.role());
+        let rank =
+            |member: &&mut MemberRow| (member.join_state() != JoinState::Pending, member.role());
         if let Some(member) = self.members.values_mut().rev().max_by_key(rank) {
             member.set_role(GroupRole::Owner);
         }
@@ -224,7 +225,7 @@ impl Roster {
 
     /// What the members hear of a change. `None` if they hear nothing: users who were only asked are none of their business.
     pub(crate) fn news_since(&self, before: &Self, told: GroupNotice) -> Option<GroupNotice> {
-        let is_known = |member: &&MemberRow| member.joining() == Joining::Done;
+        let is_known = |member: &&MemberRow| member.join_state() == JoinState::Done;
         let gone = before.members.iter();
         let gone = gone.filter(|(number, _)| !self.members.contains_key(number));
         let removed = gone.map(|(_, member)| member).filter(is_known);
@@ -241,7 +242,7 @@ impl Roster {
             roles: roles.collect(),
             ..told
         };
-        let is_news = told.has_new_picture
+        let is_news = told.has_new_avatar
             || !(told.removed.is_empty() && told.roles.is_empty())
             || self.row.name != before.row.name
             || self.row.only_admins_post != before.row.only_admins_post;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use roost_base::limits::Bound;
 use roost_base::types::UserHash;
 use roost_proto::storage::outbox_item::Content;
-use roost_proto::storage::{AccountRow, GroupAnswer, MembershipRow, Number, Recipient, User};
+use roost_proto::storage::{AccountRow, GroupResponse, MembershipRow, Number, Recipient, User};
 use roost_proto::v1::{Contact, Cursor, GroupNotice};
 
 use crate::shard::accounts::settings;
@@ -132,12 +132,12 @@ pub(crate) fn end(step: &mut Step<'_, '_>, member: &Member<'_>) -> Result<bool, 
 /// Tells all groups of a user that its account ends. The rows are deleted with the account.
 pub(crate) fn leave_all(step: &mut Step<'_, '_>, name: &str) -> Result<(), Error> {
     let left = all(step, name)?.into_iter().map(|(group, row)| {
-        let answer = GroupAnswer {
+        let response = GroupResponse {
             incarnation: row.incarnation,
             absent: vec![recipient(name, &row)],
-            ..GroupAnswer::default()
+            ..GroupResponse::default()
         };
-        (group, Content::GroupAnswer(answer))
+        (group, Content::GroupResponse(response))
     });
     let has_room = outbox::owe(step, left.collect())?;
     debug_assert!(has_room, "answers to groups always have room");

@@ -1,8 +1,8 @@
 //! Takes messages of a sender device to a recipient.
 //!
 //! A message is accepted at most once: its id is looked up first, and a known id gets its stored answer. Messages are
-//! accepted in order: only the chain's next position is taken. A final answer made here (accepted or refused) consumes
-//! the position and is stored under the id. A retryable refusal changes nothing of the sender's, except that forgotten
+//! accepted in order: only the chain's next position is taken. A final answer made here (accepted or rejected) consumes
+//! the position and is stored under the id. A retryable rejection changes nothing of the sender's, except that forgotten
 //! ids and chains are removed. Ids are forgotten by the day, when their sending time is too old to be accepted again.
 //! They are forgotten earlier if the device has sent too many messages since ([`dedup_quota`]).
 
@@ -10,10 +10,10 @@ use roost_base::failpoints;
 use roost_base::failpoints::Break;
 use roost_base::types::{UserId, check_message_id};
 use roost_proto::storage::{
-    GroupRow, Outcome, Send, SendItem, SendOutcome, Sender, SenderUse, SentId as StoredAnswer,
+    DedupEntry as StoredAnswer, DedupUsage, GroupRow, Outcome, Send, SendItem, SendOutcome, Sender,
     User, outcome,
 };
-use roost_proto::v1::{Code, Cursor, Envelope, Error as Refusal, SendAnswer, Status};
+use roost_proto::v1::{Code, Cursor, Envelope, Error as Rejection, SendResponse, Status};
 
 use super::dedup::PairId;
 use super::eviction::Vacancy;
@@ -24,7 +24,7 @@ use crate::shard::accounts::{lookup_budget, media, settings};
 use crate::shard::engine::apply_context::{CLOCK_AHEAD_MAX_MS, DAY_MS, Step};
 use crate::shard::engine::effects::SenderFill;
 use crate::shard::engine::outbox;
-use crate::shard::engine::rejection::{refusal, refused_for, retry_later};
+use crate::shard::engine::rejection::{rejected_for, rejection, retry_later};
 use crate::shard::engine::row_cache::RowIndex;
 use crate::shard::groups::{fan_out, group_receipts};
 use crate::shard::recovery::seq_gaps;
@@ -34,43 +34,43 @@ use crate::storage::keys::Key;
 
 /// Takes messages of one sender device to one recipient, in order.
 pub(crate) fn send(step: &mut Step<'_, '_>, send: &Send) -> Result<Outcome, Error> {
-    let (mut answers, mut has_no_account) = (Vec::with_capacity(send.items.len()), false);
+    let (mut responses, mut has_no_account) = (Vec::with_capacity(send.items.len()), false);
     if !UserId::is_valid(&send.from) {
-        let invalid = || refusal(Code::Invalid, "no valid sender");
-        answers.extend(
+        let invalid = || rejection(Code::Invalid, "no valid sender");
+        responses.extend(
             send.items
                 .iter()
-                .map(|item| refuse(item, &send.to, invalid())),
+                .map(|item| reject(item, &send.to, invalid())),
         );
     } else {
         let mut pair = PairRows::load(step, send)?;
         // This precedes every other check, so that none of them can reveal the account.
         if send.is_restricted && !pair.sender.has_accepted {
             pair.store(step);
-            return Ok(refused_for(lookup_budget::too_many_lookups(0)));
+            return Ok(rejected_for(lookup_budget::too_many_lookups(0)));
         }
         let is_missing = pair.recipient.as_ref().is_none_or(|user| user.removed);
         has_no_account = is_missing && !UserId::is_group(&send.to);
         for item in &send.items {
-            answers.push(pair.take(step, item)?);
+            responses.push(pair.take(step, item)?);
         }
         if pair.recipient.as_ref().is_some_and(|user| user.is_group) {
             let group: Option<GroupRow> = step.txn.row(&Key::Group(step.home(), &send.to))?;
             let last_removal_seq = group.map_or(0, |group| group.last_removal_seq);
-            let is_accepted = |it: &&mut SendAnswer| {
+            let is_accepted = |it: &&mut SendResponse| {
                 matches!(
                     it.status(),
                     Status::Accepted | Status::Delivered | Status::Read
                 )
             };
-            for answer in answers.iter_mut().filter(is_accepted) {
-                answer.last_removal_seq = last_removal_seq;
+            for response in responses.iter_mut().filter(is_accepted) {
+                response.last_removal_seq = last_removal_seq;
             }
         }
         pair.store(step);
     }
     Ok(Outcome::from(outcome::Outcome::Send(SendOutcome {
-        answers,
+        responses,
         has_no_account,
     })))
 }
@@ -83,8 +83,8 @@ struct PairRows<'a> {
     to: &'a str,
     recipient: Option<User>,
     sender: Sender,
-    usage: SenderUse,
-    places: (RowIndex<User>, RowIndex<Sender>, RowIndex<SenderUse>),
+    usage: DedupUsage,
+    places: (RowIndex<User>, RowIndex<Sender>, RowIndex<DedupUsage>),
     /// Set once a message to a group is taken.
     writer: Option<fan_out::Writer>,
     /// The sender's other devices get a copy of each accepted message.
@@ -102,7 +102,7 @@ impl<'a> PairRows<'a> {
         let (mut sender, mut usage) = (sender.unwrap_or_default(), usage.unwrap_or_default());
         let mut changed = dedup_quota::prune(step, &mut usage);
         changed |= dedup::forget_before(&mut sender, dedup_quota::first_remembered(step, &usage));
-        changed |= producers::prune(step, &mut sender.chains);
+        changed |= producers::prune(step, &mut sender.producers);
         Ok(Self {
             id,
             from: &send.from,
@@ -118,13 +118,13 @@ impl<'a> PairRows<'a> {
         })
     }
 
-    /// Puts the rows back. If all messages got a retryable refusal, at most forgotten or evicted data has been removed.
+    /// Puts the rows back. If all messages got a retryable rejection, at most forgotten or evicted data has been removed.
     fn store(self, step: &mut Step<'_, '_>) {
         if self.changed {
             let queue = self.recipient.as_ref();
             step.effects.senders.push(SenderFill {
                 ids: dedup_quota::ids(&self.usage),
-                chains: self.sender.chains.len(),
+                chains: self.sender.producers.len(),
                 queue_entries: queue.map_or(0, |user| user.entries),
                 queue_bytes: queue.map_or(0, |user| user.bytes),
             });
@@ -138,39 +138,39 @@ impl<'a> PairRows<'a> {
     }
 
     /// Answers one message. A known id gets its stored answer. Otherwise this checks the order and the sending time, makes room
-    /// for the id, and accepts or refuses the message.
-    fn take(&mut self, step: &mut Step<'_, '_>, item: &SendItem) -> Result<SendAnswer, Error> {
+    /// for the id, and accepts or rejects the message.
+    fn take(&mut self, step: &mut Step<'_, '_>, item: &SendItem) -> Result<SendResponse, Error> {
         if let Some(place) = item.status_of {
             return self.tell_status(step, item, place);
         }
         if !is_valid(item) {
-            let invalid = refusal(
+            let invalid = rejection(
                 Code::Invalid,
                 "no valid id, chain, position or time to live",
             );
-            return Ok(refuse(item, self.to, invalid));
+            return Ok(reject(item, self.to, invalid));
         }
         let known = self.remembered(step, &item.id)?;
         let old_part = known.as_ref().map(|(part, _)| *part);
         if let Some((_, row)) = known {
-            let expected = producers::expected(&self.sender.chains, item);
+            let expected = producers::expected(&self.sender.producers, item);
             let is_its_turn = item.position == expected.unwrap_or(1);
             if !is_its_turn || !self.recipient_exists_now(&row) {
                 // The client has sent this id again in a new chain, or deliberately uses an old id. The position is
                 // taken, so that the next message of the chain can follow.
                 if is_its_turn {
-                    producers::advance(step, &mut self.sender.chains, item);
+                    producers::advance(step, &mut self.sender.producers, item);
                     self.changed = true;
                 }
                 return self.stored_answer(step, item, row);
             }
         }
         let ready = self.check_turn(step, item);
-        if let Err(refused) = ready.and_then(|()| self.make_room_for_id(step)) {
-            return Ok(refuse(item, self.to, refused));
+        if let Err(rejected) = ready.and_then(|()| self.make_room_for_id(step)) {
+            return Ok(reject(item, self.to, rejected));
         }
         match self.accept(step, item)? {
-            Err(refused) if refused.retryable => Ok(refuse(item, self.to, refused)),
+            Err(rejected) if rejected.retryable => Ok(reject(item, self.to, rejected)),
             result => self.consume(step, item, result, old_part),
         }
     }
@@ -181,7 +181,7 @@ impl<'a> PairRows<'a> {
         step: &Step<'_, '_>,
         item: &SendItem,
         place: Cursor,
-    ) -> Result<SendAnswer, Error> {
+    ) -> Result<SendResponse, Error> {
         let known = match check_message_id(&item.id) {
             Ok(()) => self.remembered(step, &item.id)?,
             Err(_) => None,
@@ -191,12 +191,12 @@ impl<'a> PairRows<'a> {
             Some((_, row)) => self.stored_answer(step, item, row),
             None if self.recipient.as_ref().is_some_and(is_lost) => {
                 let row = StoredAnswer {
-                    place: Some(place),
+                    message_ref: Some(place),
                     ..StoredAnswer::default()
                 };
                 Ok(answer(item, self.to, Status::Expired, row))
             }
-            None => Ok(refuse(item, self.to, forgotten())),
+            None => Ok(reject(item, self.to, forgotten())),
         }
     }
 
@@ -211,19 +211,19 @@ impl<'a> PairRows<'a> {
         dedup::find(step.txn, self.id, &self.sender, id, step.today())
     }
 
-    /// Whether a message was refused only because its recipient had no account, and the account exists now.
+    /// Whether a message was rejected only because its recipient had no account, and the account exists now.
     fn recipient_exists_now(&self, row: &StoredAnswer) -> bool {
         let error = row.error.as_ref();
         let exists = self.recipient.as_ref().is_some_and(|user| !user.removed);
         exists && error.is_some_and(|error| error.code() == Code::NotFound)
     }
 
-    /// Refuses an item that is not at its chain's next position, or whose sending time is too far in the future.
-    fn check_turn(&self, step: &Step<'_, '_>, item: &SendItem) -> Result<(), Refusal> {
+    /// Rejects an item that is not at its chain's next position, or whose sending time is too far in the future.
+    fn check_turn(&self, step: &Step<'_, '_>, item: &SendItem) -> Result<(), Rejection> {
         if failpoints::on(Break::NoOrder) {
             return Ok(());
         }
-        producers::check(&self.sender.chains, item)?;
+        producers::check(&self.sender.producers, item)?;
         if item.sent_at_ms > step.clients_now().saturating_add(CLOCK_AHEAD_MAX_MS) {
             return Err(retry_later(
                 Code::ClockAhead,
@@ -233,8 +233,8 @@ impl<'a> PairRows<'a> {
         Ok(())
     }
 
-    fn make_room_for_id(&mut self, step: &mut Step<'_, '_>) -> Result<(), Refusal> {
-        let oldest = |usage: &SenderUse| usage.parts.first().map(|part| part.part);
+    fn make_room_for_id(&mut self, step: &mut Step<'_, '_>) -> Result<(), Rejection> {
+        let oldest = |usage: &DedupUsage| usage.segments.first().map(|part| part.segment);
         let before = oldest(&self.usage);
         let has_room =
             dedup_quota::forget_oldest_ids(step, self.id.sender, self.id.device, &mut self.usage);
@@ -252,33 +252,33 @@ impl<'a> PairRows<'a> {
     }
 
     /// Accepts the message into the queue, or gives the reason why not. The outer error is the store's, the inner one the
-    /// refusal.
+    /// rejection.
     fn accept(
         &mut self,
         step: &mut Step<'_, '_>,
         item: &SendItem,
-    ) -> Result<Result<Cursor, Refusal>, Error> {
-        if item.refuse() != Code::Unspecified {
-            return Ok(Err(refusal(
-                item.refuse(),
+    ) -> Result<Result<Cursor, Rejection>, Error> {
+        if item.rejection() != Code::Unspecified {
+            return Ok(Err(rejection(
+                item.rejection(),
                 "the message is out of the server's bounds",
             )));
         }
-        if item.sent_at_ms < oldest_id_ms(step) || item.sent_at_ms <= self.usage.forgotten_ms {
+        if item.sent_at_ms < oldest_id_ms(step) || item.sent_at_ms <= self.usage.evicted_ms {
             return Ok(Err(forgotten()));
         }
         if !UserId::is_group(self.to)
-            && let Err(refused) = redaction::check(self.from, item)
+            && let Err(rejected) = redaction::check(self.from, item)
         {
-            return Ok(Err(refused));
+            return Ok(Err(rejected));
         }
         let Some(user) = self.recipient.as_ref().filter(|user| !user.removed) else {
-            return Ok(Err(refusal(Code::NotFound, "no such user")));
+            return Ok(Err(rejection(Code::NotFound, "no such user")));
         };
         let removal = item.last_removal.as_deref();
         if user.is_group && removal.is_some_and(|&removal| seq_gaps::contains(user, removal)) {
             let why = "a restore has brought back a member who was removed before this message";
-            return Ok(Err(refusal(Code::Forbidden, why)));
+            return Ok(Err(rejection(Code::Forbidden, why)));
         }
         let is_dropped = settings::has_blocked(step, self.to, user, self.from)?;
         let place = Cursor {
@@ -297,7 +297,7 @@ impl<'a> PairRows<'a> {
             body: item.body.clone(),
             sent_at_ms: item.sent_at_ms,
             urgent: item.urgent,
-            about: item.about.clone(),
+            relates_to: item.relates_to.clone(),
             ..Envelope::default()
         };
         // The shard of a file's owner stores the file. It must learn where the file was sent, and that its message is deleted.
@@ -310,11 +310,11 @@ impl<'a> PairRows<'a> {
         }
         let copy = copies.then(|| Envelope {
             to: self.to.to_owned(),
-            place: Some(place),
+            message_ref: Some(place),
             ..envelope.clone()
         });
-        if !is_dropped && let Err(refused) = self.append(step, envelope, item.ttl_ms)? {
-            return Ok(Err(refused));
+        if !is_dropped && let Err(rejected) = self.append(step, envelope, item.ttl_ms)? {
+            return Ok(Err(rejected));
         }
         if let Some(copy) = copy {
             outbox::copy(step, copy, item.ttl_ms)?;
@@ -328,7 +328,7 @@ impl<'a> PairRows<'a> {
         step: &mut Step<'_, '_>,
         envelope: Envelope,
         ttl_ms: u64,
-    ) -> Result<Result<(), Refusal>, Error> {
+    ) -> Result<Result<(), Rejection>, Error> {
         let user = self.recipient.as_mut().expect("the caller has found it");
         if user.is_group {
             let writer = match &mut self.writer {
@@ -340,7 +340,7 @@ impl<'a> PairRows<'a> {
         let bytes = entries::entry_bytes(&envelope);
         let before = user.entries;
         let room = eviction::make(step, self.to, user, self.id.sender, bytes)?;
-        // Entries may have been evicted even if the message is refused.
+        // Entries may have been evicted even if the message is rejected.
         self.changed |= user.entries != before;
         let counted = match room {
             Vacancy::Free { counted } => counted,
@@ -369,24 +369,24 @@ impl<'a> PairRows<'a> {
         &mut self,
         step: &mut Step<'_, '_>,
         item: &SendItem,
-        result: Result<Cursor, Refusal>,
+        result: Result<Cursor, Rejection>,
         old_part: Option<u64>,
-    ) -> Result<SendAnswer, Error> {
+    ) -> Result<SendResponse, Error> {
         let row = StoredAnswer {
-            place: result.as_ref().ok().copied(),
+            message_ref: result.as_ref().ok().copied(),
             error: result.err(),
             expired: false,
         };
-        self.sender.has_accepted |= row.place.is_some();
+        self.sender.has_accepted |= row.message_ref.is_some();
         let part = dedup_quota::count(step, &mut self.usage, item.sent_at_ms, old_part);
         let (id, answer_row) = ((part, &item.id[..]), row.clone());
         dedup::remember(step, self.id, &mut self.sender, id, answer_row, old_part);
-        producers::advance(step, &mut self.sender.chains, item);
+        producers::advance(step, &mut self.sender.producers, item);
         self.changed = true;
-        let status = match row.place {
+        let status = match row.message_ref {
             // A new entry is neither delivered nor read.
             Some(_) => Status::Accepted,
-            None => Status::Refused,
+            None => Status::Rejected,
         };
         Ok(answer(item, self.to, status, row))
     }
@@ -397,10 +397,10 @@ impl<'a> PairRows<'a> {
         step: &Step<'_, '_>,
         item: &SendItem,
         row: StoredAnswer,
-    ) -> Result<SendAnswer, Error> {
-        let status = match row.place {
+    ) -> Result<SendResponse, Error> {
+        let status = match row.message_ref {
             Some(place) => self.status(step, place, row.expired)?,
-            None => Status::Refused,
+            None => Status::Rejected,
         };
         Ok(answer(item, self.to, status, row))
     }
@@ -446,37 +446,40 @@ fn oldest_id_ms(step: &Step<'_, '_>) -> u64 {
 }
 
 fn is_valid(item: &SendItem) -> bool {
-    check_message_id(&item.id).is_ok() && item.chain > 0 && item.position > 0 && item.ttl_ms > 0
+    check_message_id(&item.id).is_ok()
+        && item.producer_id > 0
+        && item.position > 0
+        && item.ttl_ms > 0
 }
 
-fn answer(item: &SendItem, to: &str, status: Status, row: StoredAnswer) -> SendAnswer {
-    SendAnswer {
+fn answer(item: &SendItem, to: &str, status: Status, row: StoredAnswer) -> SendResponse {
+    SendResponse {
         id: item.id.clone(),
         to: to.to_owned(),
         status: status.into(),
-        place: row.place,
+        message_ref: row.message_ref,
         error: row.error,
         last_removal_seq: 0,
     }
 }
 
-/// The answer for a refusal that is not remembered.
-fn refuse(item: &SendItem, to: &str, refused: Refusal) -> SendAnswer {
+/// The answer for a rejection that is not remembered.
+fn reject(item: &SendItem, to: &str, rejected: Rejection) -> SendResponse {
     let row = StoredAnswer {
-        error: Some(refused),
+        error: Some(rejected),
         ..StoredAnswer::default()
     };
-    answer(item, to, Status::Refused, row)
+    answer(item, to, Status::Rejected, row)
 }
 
-fn forgotten() -> Refusal {
-    refusal(Code::IdTooOld, "the id may have been forgotten")
+fn forgotten() -> Rejection {
+    rejection(Code::IdTooOld, "the id may have been forgotten")
 }
 
-fn no_room(code: Code) -> Refusal {
+fn no_room(code: Code) -> Rejection {
     let why = match code {
         Code::SenderQuota => "you hold as much of the recipient's queue as is left for others",
         _ => "the recipient's queue is full, and none of its devices takes anything",
     };
-    refusal(code, why)
+    rejection(code, why)
 }

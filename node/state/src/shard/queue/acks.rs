@@ -13,7 +13,7 @@ use super::{cleanup_schedule, delivery_receipts, entries};
 use crate::shard::accounts::push_pending;
 use crate::shard::engine::apply_context::Step;
 use crate::shard::engine::outbox;
-use crate::shard::engine::rejection::refused;
+use crate::shard::engine::rejection::rejected;
 use crate::shard::recovery::seq_gaps;
 use crate::storage::Error;
 
@@ -27,12 +27,12 @@ const TRIM_STEP_ENTRIES_MAX: usize = 4096;
 /// acknowledged.
 pub(crate) fn ack(step: &mut Step<'_, '_>, ack: &Ack) -> Result<Outcome, Error> {
     let Some((mut user, at)) = step.device(&ack.user, ack.device)? else {
-        return Ok(refused(Code::Unauthenticated, "no such device"));
+        return Ok(rejected(Code::Unauthenticated, "no such device"));
     };
     let wanted = ack.cursor.unwrap_or_default();
     let beyond = wanted.seq >= user.next_seq && !failpoints::on(Break::CursorUnchecked);
     if wanted.incarnation != user.incarnation || beyond {
-        return Ok(refused(
+        return Ok(rejected(
             Code::BadCursor,
             "the cursor does not belong to this queue",
         ));
@@ -130,7 +130,7 @@ pub(crate) fn trim_entries(
 
 /// Whether all entries at or below `done_seq` are deleted, and all senders are told.
 pub(crate) fn is_settled(user: &User) -> bool {
-    user.trimmed_seq == user.done_seq && user.told_seq == user.delivered_seq
+    user.trimmed_seq == user.done_seq && user.reported_seq == user.delivered_seq
 }
 
 /// As [`settle`], but writes no `Trim` row. False, with nothing written, if the outbox has no room for the receipts.

@@ -11,7 +11,7 @@
 
 use roost_base::auth::ClusterSecret;
 use roost_base::types::{DeviceId, UserHash};
-use roost_proto::storage::{FirstId, Sender, SenderUse, SentId as Answer};
+use roost_proto::storage::{DedupEntry as Answer, DedupUsage, InlineDedupEntry, Sender};
 use roost_proto::v1::{Code, Cursor};
 
 use super::dedup_quota;
@@ -48,7 +48,7 @@ impl PairId {
 
     /// The key of the row that counts the ids of the sender device.
     pub(crate) fn usage_key(self, home: Home) -> Key<'static> {
-        Key::SenderUse(home, self.sender, self.device)
+        Key::DedupUsage(home, self.sender, self.device)
     }
 
     /// The key of an id's own row.
@@ -75,15 +75,18 @@ pub(crate) fn find(
     id: &str,
     likely: u32,
 ) -> Result<Option<(u64, Answer)>, Error> {
-    if let Some(first) = row.first_ids.iter().find(|first| first.id == id) {
-        return Ok(Some((first.part, first.answer.clone().unwrap_or_default())));
+    if let Some(first) = row.inline_ids.iter().find(|first| first.id == id) {
+        return Ok(Some((
+            first.segment,
+            first.entry.clone().unwrap_or_default(),
+        )));
     }
     let is_likely = |part: &&u64| dedup_quota::split(**part).0 == likely;
-    let newest_first = || row.parts.iter().rev();
+    let newest_first = || row.segments.iter().rev();
     let others = newest_first().filter(|part| !is_likely(part));
     for &part in newest_first().filter(is_likely).chain(others) {
-        if let Some(answer) = txn.row(&pair.id_key(txn.home(), part, id))? {
-            return Ok(Some((part, answer)));
+        if let Some(response) = txn.row(&pair.id_key(txn.home(), part, id))? {
+            return Ok(Some((part, response)));
         }
     }
     Ok(None)
@@ -96,30 +99,30 @@ pub(crate) fn remember(
     pair: PairId,
     row: &mut Sender,
     (part, id): (u64, &str),
-    answer: Answer,
+    response: Answer,
     before: Option<u64>,
 ) {
     let home = step.home();
-    let known = row.first_ids.iter_mut().find(|first| first.id == id);
+    let known = row.inline_ids.iter_mut().find(|first| first.id == id);
     if let Some(first) = known {
-        first.part = part;
-        first.answer = Some(answer);
+        first.segment = part;
+        first.entry = Some(response);
         return;
     }
     if let Some(old) = before.filter(|old| *old != part) {
         step.txn.delete_row(&pair.id_key(home, old, id));
     }
-    if row.parts.is_empty() && row.first_ids.len() < FIRST_IDS_MAX {
-        row.first_ids.push(FirstId {
-            part,
+    if row.segments.is_empty() && row.inline_ids.len() < FIRST_IDS_MAX {
+        row.inline_ids.push(InlineDedupEntry {
+            segment: part,
             id: id.to_owned(),
-            answer: Some(answer),
+            entry: Some(response),
         });
         return;
     }
-    step.txn.put_row(&pair.id_key(home, part, id), &answer);
-    if row.parts.last() != Some(&part) {
-        row.parts.push(part);
+    step.txn.put_row(&pair.id_key(home, part, id), &response);
+    if row.segments.last() != Some(&part) {
+        row.segments.push(part);
     }
 }
 
@@ -137,28 +140,28 @@ pub(crate) fn mark_expired(
         seq: entry.seq,
     });
     let (key, usage_key) = (pair.key(step.home()), pair.usage_key(step.home()));
-    let mut usage: SenderUse = step.txn.hot(&usage_key)?.unwrap_or_default();
+    let mut usage: DedupUsage = step.txn.hot(&usage_key)?.unwrap_or_default();
     dedup_quota::prune(step, &mut usage);
     let mut row: Sender = step.txn.hot(&key)?.unwrap_or_default();
     forget_before(&mut row, dedup_quota::first_remembered(step, &usage));
     let known = find(step.txn, pair, &row, &entry.id, day(entry.accepted_ms))?;
     // The id was forgotten before its entry expired, and was then used for another message.
-    let is_anothers = |answer: &Answer| answer.place != place && !is_too_old(answer);
+    let is_anothers = |response: &Answer| response.message_ref != place && !is_too_old(response);
     if known
         .as_ref()
-        .is_some_and(|(_, answer)| is_anothers(answer))
+        .is_some_and(|(_, response)| is_anothers(response))
     {
         return Ok(());
     }
-    let answer = Answer {
-        place,
+    let response = Answer {
+        message_ref: place,
         error: None,
         expired: true,
     };
     let before = known.map(|(part, _)| part);
     let part = dedup_quota::count(step, &mut usage, entry.sent_at_ms, before);
     let id = (part, &entry.id[..]);
-    remember(step, pair, &mut row, id, answer, before);
+    remember(step, pair, &mut row, id, response, before);
     step.txn.put_hot(&key, row);
     step.txn.put_hot(&usage_key, usage);
     Ok(())
@@ -166,14 +169,14 @@ pub(crate) fn mark_expired(
 
 /// Removes parts and ids before this part from the pair's row. False if there was nothing to remove.
 pub(crate) fn forget_before(row: &mut Sender, part: u64) -> bool {
-    let before = (row.parts.len(), row.first_ids.len());
-    row.parts.retain(|known| *known >= part);
-    row.first_ids.retain(|first| first.part >= part);
-    before != (row.parts.len(), row.first_ids.len())
+    let before = (row.segments.len(), row.inline_ids.len());
+    row.segments.retain(|known| *known >= part);
+    row.inline_ids.retain(|first| first.segment >= part);
+    before != (row.segments.len(), row.inline_ids.len())
 }
 
 /// Whether the stored answer is only an `ID_TOO_OLD`, given to a retry after the id had been forgotten.
-fn is_too_old(answer: &Answer) -> bool {
-    let error = answer.error.as_ref();
+fn is_too_old(response: &Answer) -> bool {
+    let error = response.error.as_ref();
     error.is_some_and(|error| error.code() == Code::IdTooOld)
 }

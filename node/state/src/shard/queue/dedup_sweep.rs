@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use roost_base::types::{DeviceId, UserHash};
-use roost_proto::storage::{Outcome, Sender, SenderUse, SweepPosition};
+use roost_proto::storage::{DedupUsage, Outcome, Sender, SweepPosition};
 
 use super::{dedup, dedup_quota, producers};
 use crate::shard::engine::apply_context::Step;
@@ -14,7 +14,7 @@ use crate::storage::{Column, Error, value};
 /// How many sender rows one sweep command looks at.
 const STEP_ROWS_MAX: usize = 4096;
 
-/// Continues the sweep. It looks at the `Sender` rows first, then at the `SenderUse` rows.
+/// Continues the sweep. It looks at the `Sender` rows first, then at the `DedupUsage` rows.
 pub(crate) fn sweep(step: &mut Step<'_, '_>) -> Result<Outcome, Error> {
     let home = step.home();
     if step.sums.swept_day < step.sums.first_id_day {
@@ -60,16 +60,17 @@ fn delete_empty(
             Key::Sender(..) => {
                 let mut row: Sender = value::decode(key.what(), &bytes, value)?;
                 dedup::forget_before(&mut row, dedup_quota::first_part(step.sums.first_id_day));
-                producers::prune(step, &mut row.chains);
-                if row.chains.is_empty() && row.parts.is_empty() && row.first_ids.is_empty() {
+                producers::prune(step, &mut row.producers);
+                if row.producers.is_empty() && row.segments.is_empty() && row.inline_ids.is_empty()
+                {
                     step.txn.delete_hot::<Sender>(&key);
                 }
             }
-            Key::SenderUse(..) => {
-                let mut row: SenderUse = value::decode(key.what(), &bytes, value)?;
+            Key::DedupUsage(..) => {
+                let mut row: DedupUsage = value::decode(key.what(), &bytes, value)?;
                 dedup_quota::prune(step, &mut row);
-                if row == SenderUse::default() {
-                    step.txn.delete_hot::<SenderUse>(&key);
+                if row == DedupUsage::default() {
+                    step.txn.delete_hot::<DedupUsage>(&key);
                 }
             }
             _ => continue,
@@ -84,7 +85,7 @@ fn key_at(home: Home, at: &SweepPosition) -> Option<Key<'static>> {
     let hash = |bytes: &[u8]| bytes.try_into().ok().map(UserHash);
     let (sender, device) = (hash(&at.sender)?, DeviceId(at.device));
     Some(if at.uses {
-        Key::SenderUse(home, sender, device)
+        Key::DedupUsage(home, sender, device)
     } else {
         Key::Sender(home, hash(&at.recipient)?, sender, device)
     })
@@ -99,7 +100,7 @@ fn position_of(key: &Key<'_>) -> Option<SweepPosition> {
             sender: bytes(sender),
             device: device.0,
         }),
-        Key::SenderUse(_, sender, device) => Some(SweepPosition {
+        Key::DedupUsage(_, sender, device) => Some(SweepPosition {
             uses: true,
             recipient: Bytes::new(),
             sender: bytes(sender),

@@ -37,8 +37,8 @@ pub(crate) fn covers(user: &User, seq: u64) -> bool {
 /// New devices then start after it, and it may be evicted from a full queue.
 pub(crate) fn pass_newest(user: &mut User, seq: u64) {
     if user.delivered_seq == seq - 1 {
-        if user.told_seq == user.delivered_seq {
-            user.told_seq = seq;
+        if user.reported_seq == user.delivered_seq {
+            user.reported_seq = seq;
         }
         user.delivered_seq = seq;
     }
@@ -48,16 +48,16 @@ pub(crate) fn pass_newest(user: &mut User, seq: u64) {
 /// Returns false if the outbox has no room. The caller stores `user`.
 pub(crate) fn tell(step: &mut Step<'_, '_>, name: &str, user: &mut User) -> Result<bool, Error> {
     user.delivered_seq = user.delivered_seq.max(user.trimmed_seq);
-    user.told_seq = user.told_seq.max(user.trimmed_seq);
-    if user.told_seq == user.delivered_seq {
+    user.reported_seq = user.reported_seq.max(user.trimmed_seq);
+    if user.reported_seq == user.delivered_seq {
         return Ok(true);
     }
-    let (first, last) = (user.told_seq + 1, user.delivered_seq);
+    let (first, last) = (user.reported_seq + 1, user.delivered_seq);
     let entries = entries::headers(step, name, first, last, TELL_STEP_ENTRIES_MAX)?;
     if !outbox::owe(step, watermarks(name, user, entries.iter()))? {
         return Ok(false);
     }
-    user.told_seq = match entries.last() {
+    user.reported_seq = match entries.last() {
         Some(entry) if entries.len() == TELL_STEP_ENTRIES_MAX => entry.seq,
         _ => user.delivered_seq,
     };
@@ -76,7 +76,7 @@ pub(crate) fn report(
     let lost = || gone.iter().filter(|entry| !covers(user, entry.seq));
     let untold = gone
         .iter()
-        .filter(|e| e.seq > user.told_seq && covers(user, e.seq));
+        .filter(|e| e.seq > user.reported_seq && covers(user, e.seq));
     // An *expired* receipt must come before a watermark that covers the same entries.
     let mut receipts = expired(name, user, lost());
     receipts.extend(watermarks(name, user, untold));
@@ -153,7 +153,7 @@ fn expired<'k>(
     }
     let receipts = ranges.into_iter().map(|(sender, exactly)| {
         let receipt = Receipt {
-            exactly,
+            ranges: exactly,
             ..outbox::receipt(name, user, Status::Expired)
         };
         (sender.to_owned(), Content::Receipt(receipt))

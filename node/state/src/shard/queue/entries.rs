@@ -126,7 +126,7 @@ pub(crate) fn headers(
             has_sender: has_sender(&envelope),
             in_group: (!envelope.group.is_empty()).then(|| InGroup {
                 group: envelope.group,
-                place: envelope.place.unwrap_or_default(),
+                place: envelope.message_ref.unwrap_or_default(),
                 member: envelope.member,
             }),
             from: envelope.from,
@@ -155,13 +155,13 @@ pub(crate) fn empty(
         return Ok(());
     };
     let may = |it: &&mut Envelope| {
-        author.is_none_or(|author| it.from == author && it.group.is_empty()) && !it.is_withdrawn
+        author.is_none_or(|author| it.from == author && it.group.is_empty()) && !it.is_redacted
     };
     let Some(envelope) = entry.envelope.as_mut().filter(may) else {
         return Ok(());
     };
     let bytes = std::mem::take(&mut envelope.body).len() as u64;
-    envelope.is_withdrawn = true;
+    envelope.is_redacted = true;
     user.bytes = less(user.bytes, bytes);
     step.sums.queued_bytes = less(step.sums.queued_bytes, bytes);
     if let Some(holder) = holder(&entry) {

@@ -16,7 +16,7 @@ use super::{delivery_receipts, entries};
 use crate::shard::engine::apply_context::Step;
 use crate::storage::Error;
 
-/// How many entries are evicted for one message. If it needs more room, it is refused for now, and the retry evicts
+/// How many entries are evicted for one message. If it needs more room, it is rejected for now, and the retry evicts
 /// more.
 const EVICT_STEP_ENTRIES_MAX: usize = 4096;
 
@@ -130,7 +130,7 @@ fn evict(step: &mut Step<'_, '_>, name: &str, user: &mut User) -> Result<Option<
     }
     entries::remove(step, name, user, &oldest)?;
     (user.done_seq, user.trimmed_seq) = (last, last);
-    user.told_seq = user.told_seq.max(last);
+    user.reported_seq = user.reported_seq.max(last);
     step.effects.evicted_entries += oldest.len() as u64;
     step.wake(name);
     Ok(Some(oldest.len()))

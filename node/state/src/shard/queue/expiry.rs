@@ -53,7 +53,9 @@ fn pass(step: &mut Step<'_, '_>, name: &str, budget: &mut usize) -> Result<bool,
     let now = step.now();
     // An acknowledged entry is kept until its sender can be told *delivered*.
     let untold = |entry: &EntryHeader| {
-        entry.has_sender && entry.seq > user.told_seq && delivery_receipts::covers(&user, entry.seq)
+        entry.has_sender
+            && entry.seq > user.reported_seq
+            && delivery_receipts::covers(&user, entry.seq)
     };
     let (gone, kept): (Vec<_>, Vec<_>) = seen
         .into_iter()

@@ -29,14 +29,14 @@ impl Places {
         let is_elsewhere = !(envelope.group.is_empty() && envelope.to.is_empty());
         // Notices of a group cannot be edited or deleted.
         let own = envelope
-            .place
+            .message_ref
             .filter(|_| is_elsewhere && !envelope.from.is_empty());
-        let about = envelope.about.as_deref();
+        let about = envelope.relates_to.as_deref();
         let edited = about.filter(|about| about.relation() == Relation::Edit);
         let places = Self {
             conversation: conversation(secret, envelope),
             own: own.map(|place| place.seq),
-            edited: edited.map(|about| about.place.unwrap_or_default().seq),
+            edited: edited.map(|about| about.message_ref.unwrap_or_default().seq),
         };
         (places.own.is_some() || places.edited.is_some()).then_some(places)
     }

@@ -54,7 +54,7 @@ pub(crate) fn tell_contact(
 ) -> Result<(), Error> {
     let notice = notice::Notice::ContactChanged(ContactNotice {
         contact: Some(contact),
-        step: word.into(),
+        action: word.into(),
     });
     append(step, name, user, notice)
 }
@@ -135,7 +135,7 @@ fn append(
         notice::Notice::ContactChanged(_) | notice::Notice::Undelivered(_)
     );
     let peer = match &notice {
-        notice::Notice::ContactChanged(change) if change.step() != Subscription::Unspecified => {
+        notice::Notice::ContactChanged(change) if change.action() != Subscription::Unspecified => {
             change.contact.as_ref().map(|peer| step.hash(&peer.user))
         }
         _ => None,

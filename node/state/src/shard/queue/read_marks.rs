@@ -10,7 +10,7 @@ use roost_proto::v1::{Code, Range, Status};
 use crate::shard::engine::apply_context::Step;
 use crate::shard::engine::effects::UserFill;
 use crate::shard::engine::outbox;
-use crate::shard::engine::rejection::{done, refused};
+use crate::shard::engine::rejection::{done, rejected};
 use crate::shard::recovery::seq_gaps;
 use crate::storage::Error;
 use crate::storage::keys::Key;
@@ -21,14 +21,14 @@ const READ_MARKS_MAX: u64 = 100_000;
 /// Marks a conversation as read up to an entry that this device has acknowledged.
 pub(crate) fn read(step: &mut Step<'_, '_>, read: &Read) -> Result<Outcome, Error> {
     let Some((mut user, at)) = step.device(&read.user, read.device)? else {
-        return Ok(refused(Code::Unauthenticated, "no such device"));
+        return Ok(rejected(Code::Unauthenticated, "no such device"));
     };
     if !UserId::is_valid(&read.from) {
-        return Ok(refused(Code::Invalid, "the sender's user id is malformed"));
+        return Ok(rejected(Code::Invalid, "the sender's user id is malformed"));
     }
     let up_to = read.up_to.unwrap_or_default();
     if up_to.incarnation != user.incarnation {
-        return Ok(refused(
+        return Ok(rejected(
             Code::BadCursor,
             "the cursor does not belong to this queue",
         ));
@@ -38,7 +38,7 @@ pub(crate) fn read(step: &mut Step<'_, '_>, read: &Read) -> Result<Outcome, Erro
     }
     // The answer to an acknowledgement skips expired entries. So a read mark up to that answer is valid, too.
     if up_to.seq > user.devices[at].cursor_seq.max(user.done_seq) {
-        return Ok(refused(
+        return Ok(rejected(
             Code::NotDelivered,
             "only entries that this device has acknowledged can be marked as read",
         ));
@@ -54,7 +54,7 @@ pub(crate) fn read(step: &mut Step<'_, '_>, read: &Read) -> Result<Outcome, Erro
         return Ok(done(false));
     }
     if mark.is_none() && user.read_marks >= READ_MARKS_MAX {
-        return Ok(refused(Code::QueueFull, "too many read marks"));
+        return Ok(rejected(Code::QueueFull, "too many read marks"));
     }
     let receipt = outbox::watermark(&read.user, &user, Status::Read, up_to_seq);
     if !outbox::owe(step, vec![(read.from.clone(), Content::Receipt(receipt))])? {
@@ -75,9 +75,9 @@ pub(crate) fn read(step: &mut Step<'_, '_>, read: &Read) -> Result<Outcome, Erro
 fn read_group(step: &mut Step<'_, '_>, read: &Read) -> Result<Outcome, Error> {
     let key = Key::Membership(step.home(), &read.user, &read.from);
     let Some(mut membership): Option<MembershipRow> = step.txn.row(&key)? else {
-        return Ok(refused(Code::NotFound, "you are no member of this group"));
+        return Ok(rejected(Code::NotFound, "you are no member of this group"));
     };
-    let place = read.place.unwrap_or_default();
+    let place = read.message_ref.unwrap_or_default();
     if place.seq <= membership.read_seq {
         return Ok(done(false));
     }

@@ -18,7 +18,7 @@ use super::cleanup_schedule;
 use crate::shard::engine::apply_context::{Step, less};
 use crate::shard::engine::numbered_rows;
 use crate::shard::engine::outbox::is_watermark;
-use crate::shard::engine::rejection::{done, refused};
+use crate::shard::engine::rejection::{done, rejected};
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
@@ -35,10 +35,10 @@ const ROOM_ROWS_MAX: usize = 4096;
 /// Moves a device's receipt revision, and deletes the rows that every device has acknowledged.
 pub(crate) fn ack(step: &mut Step<'_, '_>, ack: &ReceiptAck) -> Result<Outcome, Error> {
     let Some((mut user, at)) = step.device(&ack.user, ack.device)? else {
-        return Ok(refused(Code::Unauthenticated, "no such device"));
+        return Ok(rejected(Code::Unauthenticated, "no such device"));
     };
     if ack.revision >= user.next_revision {
-        return Ok(refused(Code::BadCursor, "no such receipt revision"));
+        return Ok(rejected(Code::BadCursor, "no such receipt revision"));
     }
     if ack.revision <= user.devices[at].receipt_revision {
         return Ok(done(false));
@@ -112,11 +112,11 @@ fn replace(
     let home = step.home();
     let number = user.next_revision;
     let index = Key::ReceiptIndex(home, name, step.hash(&receipt.peer), receipt.status());
-    let Some(standing) = step.txn.row::<Number>(&index)? else {
+    let Some(state) = step.txn.row::<Number>(&index)? else {
         step.txn.put_new_row(&index, &Number { number });
         return Ok(true);
     };
-    let key = Key::Receipt(home, name, standing.number);
+    let key = Key::Receipt(home, name, state.number);
     let old: ReceiptRow = step.txn.row(&key)?.unwrap_or_default();
     let old = old.receipt.unwrap_or_default();
     if (receipt.incarnation, receipt.up_to_seq) <= (old.incarnation, old.up_to_seq) {
@@ -138,7 +138,7 @@ pub(crate) fn receipt_bytes(receipt: &Receipt) -> u64 {
     const EACH: usize = 64;
     /// Two seqs.
     const RANGE: usize = 16;
-    let ranges = receipt.exactly.len() + receipt.lost.len();
+    let ranges = receipt.ranges.len() + receipt.lost.len();
     (EACH + receipt.peer.len() + RANGE * ranges) as u64
 }
 
@@ -186,7 +186,7 @@ fn make_room(
         return Ok(());
     }
     for _ in 0..ROOM_ROWS_MAX / ROOM_STEP_ROWS {
-        let revisions = user.forgotten_revision + 1..user.next_revision;
+        let revisions = user.dropped_revision + 1..user.next_revision;
         let rows = rows(step, name, revisions, ROOM_STEP_ROWS)?;
         let last = rows.len() < ROOM_STEP_ROWS;
         for (revision, row) in rows {
@@ -195,7 +195,7 @@ fn make_room(
                 return Ok(());
             }
             let receipt = row.receipt.unwrap_or_default();
-            user.forgotten_revision = revision;
+            user.dropped_revision = revision;
             forget(step, name, user, revision, &receipt)?;
             step.effects.forgotten_receipts += 1;
         }

@@ -1,20 +1,20 @@
 //! Removes the text of messages that were edited or deleted before all devices had them. The new text, or the deletion, is a message
 //! of its own and follows.
 
-use roost_proto::storage::{GroupTicks, SendItem, User};
-use roost_proto::v1::{Code, Envelope, Error as Refusal, GroupRole, Reference, Relation};
+use roost_proto::storage::{GroupReceipts, SendItem, User};
+use roost_proto::v1::{Code, Envelope, Error as Rejection, GroupRole, Reference, Relation};
 
 use super::{entries, message_index};
 use crate::shard::accounts::media;
 use crate::shard::engine::apply_context::Step;
-use crate::shard::engine::rejection::refusal;
+use crate::shard::engine::rejection::rejection;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
-/// Refuses a change of somebody else's message. Groups have their own rule: [`check_in_group`].
-pub(crate) fn check(from: &str, item: &SendItem) -> Result<(), Refusal> {
-    match &item.about {
-        Some(about) if about.withdraws() && about.author != from => Err(not_the_author()),
+/// Rejects a change of somebody else's message. Groups have their own rule: [`check_in_group`].
+pub(crate) fn check(from: &str, item: &SendItem) -> Result<(), Rejection> {
+    match &item.relates_to {
+        Some(about) if about.redacts() && about.author != from => Err(not_the_author()),
         _ => Ok(()),
     }
 }
@@ -25,12 +25,12 @@ pub(crate) fn check_in_group(
     group: &str,
     (sender, role): (u64, GroupRole),
     about: Option<&Reference>,
-) -> Result<Result<(), Refusal>, Error> {
-    let Some(about) = about.filter(|about| about.withdraws()) else {
+) -> Result<Result<(), Rejection>, Error> {
+    let Some(about) = about.filter(|about| about.redacts()) else {
         return Ok(Ok(()));
     };
-    let seq = about.place.unwrap_or_default().seq;
-    let ticks: Option<GroupTicks> = step.txn.row(&Key::GroupTicks(step.home(), group, seq))?;
+    let seq = about.message_ref.unwrap_or_default().seq;
+    let ticks: Option<GroupReceipts> = step.txn.row(&Key::GroupTicks(step.home(), group, seq))?;
     let is_admin = role >= GroupRole::Admin;
     let may = ticks.is_some_and(|ticks| sender == ticks.sender)
         || is_admin && about.relation() == Relation::Deletion;
@@ -45,10 +45,14 @@ pub(crate) fn withdraw(
     user: &mut User,
     envelope: &Envelope,
 ) -> Result<(), Error> {
-    let Some(about) = envelope.about.as_deref().filter(|about| about.withdraws()) else {
+    let Some(about) = envelope
+        .relates_to
+        .as_deref()
+        .filter(|about| about.redacts())
+    else {
         return Ok(());
     };
-    let place = about.place.unwrap_or_default();
+    let place = about.message_ref.unwrap_or_default();
     let mut seqs = message_index::find(step, name, envelope, place.seq)?;
     // In a group, the group's shard has checked the sender's right.
     let is_alone = envelope.group.is_empty() && envelope.to.is_empty();
@@ -67,8 +71,8 @@ pub(crate) fn withdraw(
     Ok(())
 }
 
-fn not_the_author() -> Refusal {
-    refusal(
+fn not_the_author() -> Rejection {
+    rejection(
         Code::Forbidden,
         "only its author, or an administrator of the group, may change a message",
     )

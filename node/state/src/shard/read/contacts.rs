@@ -3,7 +3,7 @@
 use roost_base::auth::ClusterSecret;
 use roost_proto::accounts::Profile;
 use roost_proto::storage::{
-    GroupRow, GroupTicks, ItemRow, Lookups, MemberRow, MembershipRow, TopicRow,
+    GroupReceipts, GroupRow, ItemRow, Lookups, MemberRow, MembershipRow, TopicRow,
 };
 use roost_proto::v1::Contact;
 
@@ -84,7 +84,7 @@ impl Reader<'_> {
         peer: &str,
     ) -> Result<bool, Error> {
         let contact = self.contact(name, peer)?.unwrap_or_default();
-        if contact.sees || contact.is_seen || contact.is_asked {
+        if contact.is_subscribed || contact.is_subscriber || contact.is_pending_in {
             return Ok(true);
         }
         let range = keys::senders_of(self.home, secret.user_hash(name), secret.user_hash(peer));
@@ -140,7 +140,7 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// As [`Reader::applied`].
-    pub fn group_ticks(&self, name: &str, seq: u64) -> Result<Option<GroupTicks>, Error> {
+    pub fn group_ticks(&self, name: &str, seq: u64) -> Result<Option<GroupReceipts>, Error> {
         value::get(self.store, &Key::GroupTicks(self.home, name, seq))
     }
 

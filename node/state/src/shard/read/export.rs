@@ -105,9 +105,9 @@ fn exported(name: &str, user: &User, row: &UserRow) -> Result<Vec<ExportedRow>, 
             let profile: Profile = value::decode(what, &row.key, value)?;
             let json = json!({
                 "name": profile.name,
-                "picture_type": profile.picture_type,
-                "picture_base64": STANDARD.encode(&profile.picture),
-                "for_contacts": profile.for_contacts,
+                "avatar_type": profile.avatar_type,
+                "picture_base64": STANDARD.encode(&profile.avatar),
+                "contacts_only": profile.contacts_only,
                 "is_unlisted": profile.is_unlisted,
             });
             vec![exported_row("profile", &json)]
@@ -160,7 +160,7 @@ fn of_device(device: &Device) -> Value {
         "name": device.name,
         "cursor_seq": device.cursor_seq,
         "receipt_revision": device.receipt_revision,
-        "seen_day": device.seen_day,
+        "last_seen_day": device.last_seen_day,
         "has_password": device.has_password,
     })
 }
@@ -170,10 +170,10 @@ fn of_contact(user: &str, contact: &Contact) -> Value {
         "user": user,
         "name": contact.name,
         "groups": contact.groups,
-        "sees": contact.sees,
-        "is_seen": contact.is_seen,
-        "asks": contact.asks,
-        "is_asked": contact.is_asked,
+        "is_subscribed": contact.is_subscribed,
+        "is_subscriber": contact.is_subscriber,
+        "is_pending_out": contact.is_pending_out,
+        "is_pending_in": contact.is_pending_in,
         "is_listed": contact.is_listed,
     })
 }
@@ -213,7 +213,7 @@ fn of_receipt(receipt: &Receipt, written_ms: u64) -> Value {
         "peer": receipt.peer,
         "incarnation": receipt.incarnation,
         "up_to_seq": receipt.up_to_seq,
-        "exactly": pairs(&receipt.exactly),
+        "exactly": pairs(&receipt.ranges),
         "written_ms": written_ms,
     })
 }

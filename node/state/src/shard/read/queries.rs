@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use roost_base::auth::ClusterSecret;
 use roost_base::types::{Invalid, UserId};
-use roost_proto::accounts::{Group, GroupList, GroupTicks, Profile};
+use roost_proto::accounts::{Group, GroupList, GroupReceipts, Profile};
 use roost_proto::peer::{
-    AccountState, DeviceSummary, FindUsers, FoundUsers, ListUsers, LookupState, ProfileSummary,
-    Published, PublishedItem, PublishedTopic, ReadGroup, ReadGroupTicks, ReadLookups, ReadMedia,
-    ReadProfile, ReadPublished, SignalRequest, UserList, UserSummary,
+    AccountState, DeviceSummary, EphemeralRequest, FindUsers, FoundUsers, ListUsers, LookupState,
+    ProfileSummary, Published, PublishedItem, PublishedTopic, ReadGroup, ReadGroupReceipts,
+    ReadLookups, ReadMedia, ReadProfile, ReadPublished, UserList, UserSummary,
 };
 use roost_proto::storage::{Access, Media, MemberRow};
-use roost_proto::v1::{Cursor, signal};
+use roost_proto::v1::{Cursor, ephemeral_event};
 
 use super::Reader;
 use crate::shard::groups::group_receipts;
@@ -165,8 +165,8 @@ pub fn published(reader: &Reader<'_>, request: &ReadPublished) -> Result<Publish
         };
         let options = row.options.unwrap_or(TOPIC_DEFAULT);
         let may_read = match options.access() {
-            Access::Everybody => true,
-            Access::Contacts => user == by || known.is_seen,
+            Access::Public => true,
+            Access::Contacts => user == by || known.is_subscriber,
             Access::Owner | Access::Unspecified => user == by,
         };
         if !may_read {
@@ -209,23 +209,23 @@ pub fn group(reader: &Reader<'_>, request: &ReadGroup) -> Result<Group, Error> {
         name: row.name,
         only_admins_post: row.only_admins_post,
         members,
-        picture_id: summary(reader.profile(group.as_str())?).picture_id,
+        avatar_id: summary(reader.profile(group.as_str())?).avatar_id,
         newest_seq: user.map_or(0, |user| user.next_seq - 1),
     })
 }
 
 /// Which members have a message of a group; empty for all but its sender.
-pub fn ticks(reader: &Reader<'_>, request: &ReadGroupTicks) -> Result<GroupTicks, Error> {
+pub fn ticks(reader: &Reader<'_>, request: &ReadGroupReceipts) -> Result<GroupReceipts, Error> {
     let (group, by) = (UserId::parse(&request.group)?, UserId::parse(&request.by)?);
     let ticks = reader.group_ticks(group.as_str(), request.seq)?;
     let (_, members) = reader.group(group.as_str())?;
     let Some(ticks) = ticks else {
-        return Ok(GroupTicks::default());
+        return Ok(GroupReceipts::default());
     };
     let is_sender =
         |(number, member): &(u64, MemberRow)| *number == ticks.sender && member.user == by.as_str();
     if !members.iter().any(is_sender) {
-        return Ok(GroupTicks::default());
+        return Ok(GroupReceipts::default());
     }
     let named = |set: &[u8]| {
         // A new member may have taken the place of a former one.
@@ -234,7 +234,7 @@ pub fn ticks(reader: &Reader<'_>, request: &ReadGroupTicks) -> Result<GroupTicks
         });
         members.map(|(_, member)| member.user.clone()).collect()
     };
-    Ok(GroupTicks {
+    Ok(GroupReceipts {
         recipients: group_receipts::count(&ticks.recipients),
         delivered: group_receipts::count(&ticks.delivered),
         read: group_receipts::count(&ticks.read),
@@ -286,14 +286,14 @@ fn shown_profile(
     let Some(known) = reader.contact(user.as_str(), by.as_str())? else {
         return Ok(Profile::default());
     };
-    let shown = if known.is_listed || !profile.for_contacts {
+    let shown = if known.is_listed || !profile.contacts_only {
         profile
     } else {
         Profile::default()
     };
     Ok(Profile {
-        seen_ms: if known.is_seen {
-            reader.account(user.as_str())?.seen_ms
+        last_seen_ms: if known.is_subscriber {
+            reader.account(user.as_str())?.last_seen_ms
         } else {
             0
         },
@@ -303,15 +303,15 @@ fn shown_profile(
 
 fn summary(profile: Profile) -> ProfileSummary {
     ProfileSummary {
-        picture_id: if profile.picture.is_empty() {
+        avatar_id: if profile.avatar.is_empty() {
             String::new()
         } else {
-            picture_id(&profile.picture)
+            picture_id(&profile.avatar)
         },
-        picture_bytes: u32::try_from(profile.picture.len()).unwrap_or(u32::MAX),
+        avatar_bytes: u32::try_from(profile.avatar.len()).unwrap_or(u32::MAX),
         name: profile.name,
-        picture_type: profile.picture_type,
-        seen_ms: profile.seen_ms,
+        avatar_type: profile.avatar_type,
+        last_seen_ms: profile.last_seen_ms,
     }
 }
 
@@ -328,27 +328,29 @@ pub fn allowed(
     reader: &Reader<'_>,
     to: &UserId,
     from: &UserId,
-    mut request: SignalRequest,
-) -> Result<Option<SignalRequest>, storage::Error> {
+    mut request: EphemeralRequest,
+) -> Result<Option<EphemeralRequest>, storage::Error> {
     let Some(known) = reader.contact(to.as_str(), from.as_str())? else {
         return Ok(None);
     };
     let is_own = to == from;
-    request.asks &= is_own || known.is_seen;
-    if let Some(signal) = &mut request.signal {
-        signal.signal = signal.signal.take().filter(|said| match said {
-            signal::Signal::Typing(_) => true,
-            signal::Signal::Presence(_) | signal::Signal::News(_) => is_own || known.sees,
-            signal::Signal::Query(query) => {
-                is_own || known.is_seen || query.is_answer && known.sees
+    request.wants_presence &= is_own || known.is_subscriber;
+    if let Some(signal) = &mut request.event {
+        signal.event = signal.event.take().filter(|said| match said {
+            ephemeral_event::Event::Typing(_) => true,
+            ephemeral_event::Event::Presence(_) | ephemeral_event::Event::Pubsub(_) => {
+                is_own || known.is_subscribed
+            }
+            ephemeral_event::Event::Iq(query) => {
+                is_own || known.is_subscriber || query.is_response && known.is_subscribed
             }
         });
     }
     let says = request
-        .signal
+        .event
         .as_ref()
-        .is_some_and(|said| said.signal.is_some());
-    Ok((says || request.asks).then_some(request))
+        .is_some_and(|said| said.event.is_some());
+    Ok((says || request.wants_presence).then_some(request))
 }
 
 #[cfg(test)]
@@ -359,33 +361,33 @@ mod tests {
     use roost_proto::storage::outbox_item::Content;
     use roost_proto::storage::{
         Inbound, InboundItem, OutboxItem, Publish, SetBlocked, SetProfile, Subscribe,
-        SubscriptionStep, TopicOptions,
+        SubscriptionChange, TopicOptions,
     };
-    use roost_proto::v1::{Presence, Signal, Subscription};
+    use roost_proto::v1::{EphemeralEvent, Presence, Subscription};
 
     use super::*;
     use crate::testing::add;
     use crate::testing::harness::Shard;
 
-    fn signal(signal: signal::Signal) -> SignalRequest {
-        SignalRequest {
-            signal: Some(Signal {
+    fn signal(signal: ephemeral_event::Event) -> EphemeralRequest {
+        EphemeralRequest {
+            event: Some(EphemeralEvent {
                 to: "bob".to_owned(),
                 from: "ann".to_owned(),
-                signal: Some(signal),
-                ..Signal::default()
+                event: Some(signal),
+                ..EphemeralEvent::default()
             }),
-            asks: true,
+            wants_presence: true,
         }
     }
 
     /// Whether Bob gets a signal of Ann, and whether it asks him.
-    fn passes(shard: &Shard, request: SignalRequest) -> (bool, bool) {
+    fn passes(shard: &Shard, request: EphemeralRequest) -> (bool, bool) {
         let (ann, bob) = (UserId::parse("ann").unwrap(), UserId::parse("bob").unwrap());
         let allowed = allowed(&shard.read(), &bob, &ann, request).unwrap();
         let allowed = allowed.unwrap_or_default();
-        let says = allowed.signal.and_then(|signal| signal.signal).is_some();
-        (says, allowed.asks)
+        let says = allowed.event.and_then(|signal| signal.event).is_some();
+        (says, allowed.wants_presence)
     }
 
     /// Goal: nobody learns that Bob is online, or bothers him, against his will.
@@ -393,8 +395,8 @@ mod tests {
     fn a_signal_needs_the_recipients_consent() {
         let mut shard = Shard::empty();
         shard.apply(vec![add("bob")]);
-        let typing = || signal(signal::Signal::Typing(true));
-        let presence = || signal(signal::Signal::Presence(Presence::default()));
+        let typing = || signal(ephemeral_event::Event::Typing(true));
+        let presence = || signal(ephemeral_event::Event::Presence(Presence::default()));
         assert_eq!(passes(&shard, typing()), (true, false));
         assert_eq!(passes(&shard, presence()), (false, false));
 
@@ -403,7 +405,7 @@ mod tests {
                 user: "bob".to_owned(),
                 by_device: 1,
                 peer: "ann".to_owned(),
-                step: step.into(),
+                action: step.into(),
             })
         };
         shard.apply(vec![says(Subscription::Subscribe)]);
@@ -411,9 +413,9 @@ mod tests {
         let heard = |step: Subscription| {
             let item = OutboxItem {
                 to: "bob".to_owned(),
-                content: Some(Content::Subscription(SubscriptionStep {
+                content: Some(Content::Subscription(SubscriptionChange {
                     from: "ann".to_owned(),
-                    step: step.into(),
+                    action: step.into(),
                 })),
             };
             InboundItem {
@@ -447,7 +449,7 @@ mod tests {
         let mut shard = Shard::empty();
         shard.apply(vec![add("bob")]);
         for (topic, access) in [
-            ("keys", Access::Everybody),
+            ("keys", Access::Public),
             ("mood", Access::Contacts),
             ("rooms", Access::Owner),
         ] {
@@ -508,7 +510,7 @@ mod tests {
                 by_device: 1,
                 profile: Some(Profile {
                     name: "Bob".to_owned(),
-                    for_contacts,
+                    contacts_only: for_contacts,
                     ..Profile::default()
                 }),
             };

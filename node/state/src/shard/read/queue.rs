@@ -132,7 +132,7 @@ impl Reader<'_> {
         // not as never written.
         let user = self.user(name)?.unwrap_or_default();
         let settled = user.devices.iter().map(|device| device.receipt_revision);
-        let gone = user.forgotten_revision.max(settled.min().unwrap_or(0));
+        let gone = user.dropped_revision.max(settled.min().unwrap_or(0));
         let mut missed_up_to = if after_revision < gone { gone } else { 0 };
         receipts.retain(|receipt| receipt.revision > missed_up_to);
         // A recovery has lost receipts between those before and those after `lost_revision`. The ones before it come alone.

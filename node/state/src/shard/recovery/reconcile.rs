@@ -10,7 +10,7 @@
 //! | presence subscription | `Contact` of both users | A subscription that only one side has ends. An open request is repeated. |
 //! | outbox position | `OutboxHead`; `InboundMark` | The source skips numbers ([`renumber`](super::renumber)). |
 //! | status of a message | the recipient's queue; the sender's receipts | Lost seqs count as expired, and devices ask again ([`lost`](super::seq_gaps)). |
-//! | recipients of a group message | `GroupTicks`; the members' queues | None. If an entry or a receipt is lost, the message keeps one tick. |
+//! | recipients of a group message | `GroupReceipts`; the members' queues | None. If an entry or a receipt is lost, the message keeps one tick. |
 //! | file of a message | `Media`; the recipient's entry | None. The download fails, or the file stays until it expires. |
 //!
 //! For the first two, a job scans the shard's users and sends its half of each fact through the
@@ -19,7 +19,7 @@
 use roost_base::types::ShardId;
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
-    Applied, GroupAnswer, Job, JobId, OutboxItem, Reconciliation, User, job,
+    Applied, GroupResponse, Job, JobId, OutboxItem, Reconciliation, User, job,
 };
 use roost_proto::v1::Contact;
 
@@ -175,19 +175,20 @@ fn check_account(
     let (mut groups, mut contacts) = (memberships::all(step, name)?, contacts(step, name)?);
     let read = groups.len() + contacts.len();
     groups.retain(|(group, _)| includes(scan, step.shard_of(group)));
-    contacts.retain(|it| it.sees || it.is_seen || it.asks || it.is_asked);
+    contacts
+        .retain(|it| it.is_subscribed || it.is_subscriber || it.is_pending_out || it.is_pending_in);
     contacts.retain(|it| includes(scan, step.shard_of(&it.user)));
     let peers = groups.iter().map(|(group, _)| group);
     if has_backlog(step, peers.chain(contacts.iter().map(|it| &it.user)))? {
         return Ok(None);
     }
     let claims = groups.into_iter().map(|(group, row)| {
-        let claim = GroupAnswer {
+        let claim = GroupResponse {
             incarnation: row.incarnation,
             joined: vec![memberships::recipient(name, &row)],
-            ..GroupAnswer::default()
+            ..GroupResponse::default()
         };
-        (group, Content::GroupAnswer(claim))
+        (group, Content::GroupResponse(claim))
     });
     let has_room = outbox::owe(step, claims.collect())?;
     debug_assert!(has_room, "answers to groups always have room");

@@ -20,7 +20,7 @@
 //! | `Applied.next_job` | workers that send text messages and wake devices | continues ahead |
 //! | positions in chains | clients, which choose them | stays. A client that is ahead begins a new chain |
 //! | `InboundMark`, `Membership`, `MemberRow.since`, `Envelope.place` and `Envelope.member` of messages | other shards, which have given these numbers | stays |
-//! | `ItemRow.number`, `PartUse.part`, `Applied.sweep` | nobody outside the shard | stays |
+//! | `ItemRow.number`, `DedupSegment.part`, `Applied.sweep` | nobody outside the shard | stays |
 //! | ids of messages, files, groups and requests | clients, which draw them | stays |
 //!
 //! Terms of leadership, in the epochs of sessions, continue ahead in `raft`. The shard "meta" has a function of its

@@ -80,7 +80,7 @@ pub(crate) fn skip(user: &mut User, leap: Leap) {
         &mut user.done_seq,
         &mut user.trimmed_seq,
         &mut user.delivered_seq,
-        &mut user.told_seq,
+        &mut user.reported_seq,
     ];
     // What is complete up to the end of the queue stays so.
     for mark in marks.into_iter().filter(|mark| **mark == first - 1) {
@@ -97,7 +97,7 @@ pub(crate) fn skip(user: &mut User, leap: Leap) {
     user.next_seq = last + 1;
     user.next_device = user.next_device.saturating_add(leap.devices());
     // Of two gaps among the receipts only the later one is kept. Up to the earlier one, all receipts count as missing.
-    user.forgotten_revision = user.forgotten_revision.max(user.lost_revision);
+    user.dropped_revision = user.dropped_revision.max(user.lost_revision);
     user.next_revision += leap.distance;
     user.lost_revision = user.next_revision - 1;
 }

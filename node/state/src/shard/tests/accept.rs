@@ -43,7 +43,7 @@ fn only_the_next_position_is_taken() {
     let mut later = item(3);
     assert_eq!(
         shard.say("alice", "bob", later.clone()),
-        Err(Code::UnknownChain)
+        Err(Code::UnknownProducer)
     );
     assert_eq!(shard.say("alice", "bob", item(1)), Ok(Status::Accepted));
     assert_eq!(
@@ -51,12 +51,12 @@ fn only_the_next_position_is_taken() {
         Err(Code::PositionGap)
     );
     later.position = 1;
-    assert_eq!(shard.say("alice", "bob", later), Err(Code::AlreadyAnswered));
+    assert_eq!(shard.say("alice", "bob", later), Err(Code::PositionTaken));
     assert_eq!(shard.say("alice", "bob", item(2)), Ok(Status::Accepted));
 }
 
 #[test]
-fn a_final_refusal_takes_its_position_and_is_remembered() {
+fn a_final_rejection_takes_its_position_and_is_remembered() {
     let mut shard = Shard::new();
     shard.limits.queue_entries_max = 1;
     assert_eq!(shard.say("alice", "bob", item(1)), Ok(Status::Accepted));
@@ -70,12 +70,15 @@ fn a_final_refusal_takes_its_position_and_is_remembered() {
     assert_eq!(shard.say("alice", "carol", item(2)), Ok(Status::Accepted));
 }
 
-/// Regression test: an invitation to a user without an account was refused, and stayed refused under its id after the
+/// Regression test: an invitation to a user without an account was rejected, and stayed rejected under its id after the
 /// account was created.
 #[test]
 fn a_message_to_an_account_that_was_made_later_is_taken_under_its_id() {
     let mut shard = Shard::new();
-    let again = |chain| SendItem { chain, ..item(1) };
+    let again = |chain| SendItem {
+        producer_id: chain,
+        ..item(1)
+    };
     assert_eq!(shard.say("alice", "carol", again(1)), Err(Code::NotFound));
     assert_eq!(shard.say("alice", "carol", again(2)), Err(Code::NotFound));
     shard.add("carol", "phone");
@@ -91,7 +94,7 @@ fn a_remembered_id_takes_its_turn_in_a_new_chain() {
     let mut shard = Shard::new();
     assert_eq!(shard.say("alice", "bob", item(1)), Ok(Status::Accepted));
     let new_chain = |position| SendItem {
-        chain: 2,
+        producer_id: 2,
         ..item(position)
     };
     assert_eq!(
@@ -107,10 +110,10 @@ fn a_remembered_id_takes_its_turn_in_a_new_chain() {
 }
 
 #[test]
-fn a_refusal_of_the_session_takes_the_position_and_is_remembered() {
+fn a_rejection_of_the_session_takes_the_position_and_is_remembered() {
     let mut shard = Shard::new();
     let too_large = SendItem {
-        refuse: Code::TooLarge.into(),
+        rejection: Code::TooLarge.into(),
         ..item(1)
     };
     assert_eq!(shard.say("alice", "bob", too_large), Err(Code::TooLarge));
@@ -119,20 +122,23 @@ fn a_refusal_of_the_session_takes_the_position_and_is_remembered() {
 }
 
 #[test]
-fn a_retryable_refusal_changes_nothing() {
+fn a_retryable_rejection_changes_nothing() {
     let mut shard = Shard::new();
     let before = shard.rows();
     let mut early = item(1);
     early.sent_at_ms = NOON_MS + 6 * 60 * 1000;
     assert_eq!(shard.say("alice", "bob", early), Err(Code::ClockAhead));
-    assert_eq!(shard.say("alice", "bob", item(2)), Err(Code::UnknownChain));
+    assert_eq!(
+        shard.say("alice", "bob", item(2)),
+        Err(Code::UnknownProducer)
+    );
     shard.limits.sender_ids_max = 0;
     assert_eq!(shard.say("alice", "bob", item(1)), Err(Code::Overloaded));
     assert_eq!(shard.rows(), before);
 }
 
 #[test]
-fn after_the_window_a_retry_is_refused_never_accepted_twice() {
+fn after_the_window_a_retry_is_rejected_never_accepted_twice() {
     let mut shard = Shard::new();
     fill(&mut shard, 1..=1);
     for days in 1..20 {
@@ -143,7 +149,7 @@ fn after_the_window_a_retry_is_refused_never_accepted_twice() {
         let again = shard.say("alice", "bob", item(1));
         match days {
             ..=7 => assert_eq!(again, Ok(Status::Accepted)),
-            // The first retry is refused because of its age, in a new chain. Then that refusal is stored, until it is
+            // The first retry is rejected because of its age, in a new chain. Then that rejection is stored, until it is
             // forgotten.
             _ => assert_eq!(again, Err(Code::IdTooOld)),
         }
@@ -152,7 +158,7 @@ fn after_the_window_a_retry_is_refused_never_accepted_twice() {
 }
 
 /// The clocks of most nodes were a day ahead for a while. Shard time still is, but clients get the right time again. A
-/// client that still has the wrong time is refused with `CLOCK_AHEAD`, and ids are kept for a whole window of the
+/// client that still has the wrong time is rejected with `CLOCK_AHEAD`, and ids are kept for a whole window of the
 /// clients' time.
 #[test]
 fn ids_are_as_old_as_the_time_says_that_clients_are_told() {
@@ -190,15 +196,15 @@ fn a_busy_device_is_not_stopped_and_nothing_is_accepted_twice() {
     // Send each message again, the last ones first, like a client that has lost its chain and the answers.
     for n in (1..=100).rev() {
         let again = SendItem {
-            chain: 1 + n,
+            producer_id: 1 + n,
             position: 1,
             ..nth(n)
         };
-        let answer = shard.say("alice", "bob", again);
+        let response = shard.say("alice", "bob", again);
         match n {
-            91.. => assert_eq!(answer, Ok(Status::Accepted)),
-            1..=80 => assert_eq!(answer, Err(Code::IdTooOld)),
-            _ => assert!(answer.is_ok() || answer == Err(Code::IdTooOld)),
+            91.. => assert_eq!(response, Ok(Status::Accepted)),
+            1..=80 => assert_eq!(response, Err(Code::IdTooOld)),
+            _ => assert!(response.is_ok() || response == Err(Code::IdTooOld)),
         }
     }
     assert_eq!(shard.user("bob").next_seq, 101);
@@ -231,23 +237,23 @@ fn a_sweep_leaves_nothing_of_silent_senders() {
 #[test]
 fn the_chain_idle_for_longest_makes_room() {
     let mut shard = Shard::new();
-    shard.limits.chains_max = 2;
+    shard.limits.producers_max = 2;
     for chain in [5, 4, 3] {
         shard.now_ms += 1;
         let mut opening = item(1);
-        opening.chain = chain;
+        opening.producer_id = chain;
         opening.id = format!("c{chain}");
         assert_eq!(shard.say("alice", "bob", opening), Ok(Status::Accepted));
     }
     let second = |chain| {
         let mut second = item(2);
-        second.chain = chain;
+        second.producer_id = chain;
         second.id = format!("d{chain}");
         second
     };
     assert_eq!(
         shard.say("alice", "bob", second(5)),
-        Err(Code::UnknownChain)
+        Err(Code::UnknownProducer)
     );
     assert_eq!(shard.say("alice", "bob", second(4)), Ok(Status::Accepted));
     assert_eq!(shard.say("alice", "bob", second(3)), Ok(Status::Accepted));
@@ -263,9 +269,9 @@ fn an_expired_message_is_remembered_for_a_window_of_its_own() {
     assert_eq!(shard.say("alice", "bob", old.clone()), Ok(Status::Accepted));
     shard.now_ms += 9 * DAY_MS;
     shard.sweep();
-    // A retry that is refused before the message expires must not hide the later answer.
+    // A retry that is rejected before the message expires must not hide the later answer.
     let asked = SendItem {
-        chain: 9,
+        producer_id: 9,
         ..old.clone()
     };
     assert_eq!(shard.say("alice", "bob", asked), Err(Code::IdTooOld));
@@ -274,16 +280,16 @@ fn an_expired_message_is_remembered_for_a_window_of_its_own() {
     shard.now_ms += 6 * DAY_MS;
     shard.sweep();
     // The client has lost its chain and everything else, so it asks in a new chain.
-    old.chain = 2;
+    old.producer_id = 2;
     assert_eq!(shard.say("alice", "bob", old.clone()), Ok(Status::Expired));
     shard.now_ms += 3 * DAY_MS;
     shard.sweep();
-    old.chain = 3;
+    old.producer_id = 3;
     assert_eq!(shard.say("alice", "bob", old), Err(Code::IdTooOld));
 }
 
 #[test]
-fn nonsense_is_refused_without_a_panic() {
+fn nonsense_is_rejected_without_a_panic() {
     let mut shard = Shard::new();
     let before = shard.rows();
     for user in ["", "a\0b", "Not Valid"] {
@@ -297,7 +303,7 @@ fn nonsense_is_refused_without_a_panic() {
         assert_eq!(shard.say("alice", "bob", bad), Err(Code::Invalid));
     }
     let spoils: [fn(&mut SendItem); 3] = [
-        |item| item.chain = 0,
+        |item| item.producer_id = 0,
         |item| item.position = 0,
         |item| item.ttl_ms = 0,
     ];
@@ -320,7 +326,7 @@ fn a_restricted_user_writes_only_to_known_recipients() {
     assert_eq!(shard.say("alice", "bob", item(1)), Ok(Status::Accepted));
     // Regression: any final answer, which costs nothing, made its recipient a known one.
     let mut too_large = item(1);
-    too_large.set_refuse(Code::TooLarge);
+    too_large.set_rejection(Code::TooLarge);
     assert_eq!(shard.say("alice", "carol", too_large), Err(Code::TooLarge));
     let mut send = |to: &str| {
         shard.one(Command::Send(Send {
@@ -333,7 +339,7 @@ fn a_restricted_user_writes_only_to_known_recipients() {
         }))
     };
     assert!(matches!(send("bob"), outcome::Outcome::Send(_)));
-    let rejected = outcome::Outcome::Refused(crate::shard::too_many_lookups(0));
+    let rejected = outcome::Outcome::Rejected(crate::shard::too_many_lookups(0));
     assert_eq!(
         [send("carol"), send("nobody")],
         [rejected.clone(), rejected]
@@ -350,7 +356,7 @@ fn look_up(shard: &mut Shard, peers: std::ops::Range<u64>, has_happened: bool) -
     let once = shard.one(lookup.clone());
     assert_eq!(shard.one(lookup), once);
     match once {
-        outcome::Outcome::Refused(error) => error.retry_after_ms,
+        outcome::Outcome::Rejected(error) => error.retry_after_ms,
         _ => 0,
     }
 }

@@ -22,7 +22,7 @@ fn log_in(shard: &mut Shard, token: u8, key: u8) -> Result<u32, Code> {
     };
     match shard.one(add_user(ANN, Some(device))) {
         outcome::Outcome::Device(added) => Ok(added.device),
-        outcome::Outcome::Refused(error) => Err(error.code()),
+        outcome::Outcome::Rejected(error) => Err(error.code()),
         other => panic!("no device: {other:?}"),
     }
 }
@@ -101,15 +101,15 @@ fn a_token_takes_over_no_other_account() {
 }
 
 #[test]
-fn messages_wait_for_the_first_login_and_a_suspension_refuses_it() {
+fn messages_wait_for_the_first_login_and_a_suspension_rejects_it() {
     let mut shard = Shard::new();
     assert_eq!(shard.done(add_user(ANN, None)), Ok(false));
     assert_eq!(shard.say("bob", ANN, item(1)), Ok(Status::Accepted));
-    for (suspended, answer) in [(true, Err(Code::Suspended)), (false, Ok(1))] {
+    for (suspended, response) in [(true, Err(Code::Suspended)), (false, Ok(1))] {
         let user = ANN.into();
         let suspend = Command::Suspend(Suspend { user, suspended });
         assert_eq!(shard.done(suspend), Ok(false));
-        assert_eq!(log_in(&mut shard, 1, 1), answer);
+        assert_eq!(log_in(&mut shard, 1, 1), response);
     }
     assert_eq!(shard.user(ANN).devices[0].cursor_seq, 0);
     assert_eq!(shard.seqs(ANN), [1]);

@@ -21,7 +21,7 @@ fn word(user: &str, peer: &str, word: Subscription) -> Command {
         user: user.into(),
         by_device: 0,
         peer: peer.into(),
-        step: word.into(),
+        action: word.into(),
     })
 }
 
@@ -48,7 +48,7 @@ fn told_bob(shard: &Shard) -> Vec<Subscription> {
         match notice.notice.unwrap() {
             notice::Notice::ContactChanged(changed) => {
                 assert_eq!(changed.contact.as_ref().unwrap().user, "alice");
-                changed.step()
+                changed.action()
             }
             other => panic!("{other:?}"),
         }
@@ -71,8 +71,8 @@ fn two_people_agree_to_see_each_other() {
         }
     }
     let both = Contact {
-        sees: true,
-        is_seen: true,
+        is_subscribed: true,
+        is_subscriber: true,
         is_listed: true,
         ..Contact::default()
     };
@@ -103,7 +103,7 @@ fn two_people_agree_to_see_each_other() {
     };
     assert_eq!(contact(&shard, "bob", "alice"), alone);
     let row = shard.read().account("alice").unwrap();
-    assert_eq!((row.contacts, row.questions), (0, 0));
+    assert_eq!((row.contacts, row.subscription_requests), (0, 0));
 }
 
 /// A new account of somebody who saw the other one before asks again, and needs no second answer.
@@ -126,7 +126,7 @@ fn a_new_account_with_an_earlier_permission_is_answered_at_once() {
         .unwrap();
     shard.pump();
     shard.pump();
-    assert!(contact(&shard, "alice", "bob").sees);
+    assert!(contact(&shard, "alice", "bob").is_subscribed);
 }
 
 #[test]
@@ -146,12 +146,12 @@ fn a_blocked_user_cannot_ask() {
     assert_eq!(shard.read().contacts("bob").unwrap(), []);
     assert_eq!(shard.read().contact("bob", "alice").unwrap(), None);
     for peer in ["bob", "", "with\0nul"] {
-        let refused = shard.done(word("bob", peer, Subscription::Subscribe));
-        assert_eq!(refused, Err(Code::Invalid), "{peer:?}");
+        let rejected = shard.done(word("bob", peer, Subscription::Subscribe));
+        assert_eq!(rejected, Err(Code::Invalid), "{peer:?}");
     }
 }
 
-/// Regression: a stranger filled the queue of somebody who was away with notices, and messages of friends were refused.
+/// Regression: a stranger filled the queue of somebody who was away with notices, and messages of friends were rejected.
 #[test]
 fn notices_by_others_leave_room_for_messages() {
     let mut shard = Shard::new();
@@ -201,15 +201,15 @@ proptest! {
             shard.pump();
             let (alice, bob) = (contact(&shard, "alice", "bob"), contact(&shard, "bob", "alice"));
             for (one, other) in [(&alice, &bob), (&bob, &alice)] {
-                prop_assert_eq!(one.sees, other.is_seen);
-                prop_assert_eq!(one.asks, other.is_asked);
-                prop_assert!(!(one.sees && one.asks));
+                prop_assert_eq!(one.is_subscribed, other.is_subscriber);
+                prop_assert_eq!(one.is_pending_out, other.is_pending_in);
+                prop_assert!(!(one.is_subscribed && one.is_pending_out));
             }
             for (user, contact) in [("alice", &alice), ("bob", &bob)] {
                 let row = shard.read().account(user).unwrap();
-                let is_question = contact.is_asked && !contact.is_listed;
+                let is_question = contact.is_pending_in && !contact.is_listed;
                 prop_assert_eq!(row.contacts, u32::from(contact.is_listed));
-                prop_assert_eq!(row.questions, u32::from(is_question));
+                prop_assert_eq!(row.subscription_requests, u32::from(is_question));
             }
         }
     }

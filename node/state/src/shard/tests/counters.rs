@@ -61,7 +61,9 @@ fn sums(shard: &Shard) -> (Sums, Sums) {
             Key::AccountRow(_, name) => {
                 let row = decode!(AccountRow);
                 counted.contacts.insert(name.into(), row.contacts);
-                counted.questions.insert(name.into(), row.questions);
+                counted
+                    .questions
+                    .insert(name.into(), row.subscription_requests);
                 counted.groups.insert(name.into(), row.groups);
                 let of_strangers = row.groups_of_strangers;
                 counted

@@ -33,7 +33,7 @@ fn link(name: &'static str, code: &'static str) -> AddDevice {
 fn add_device(shard: &mut Shard, add: AddDevice) -> Result<u32, Code> {
     match shard.one(Command::AddDevice(add)) {
         outcome::Outcome::Device(added) => Ok(added.device),
-        outcome::Outcome::Refused(error) => Err(error.code()),
+        outcome::Outcome::Rejected(error) => Err(error.code()),
         other => panic!("not a device's outcome: {other:?}"),
     }
 }
@@ -49,7 +49,7 @@ fn block(peer: &str, blocked: bool) -> Command {
 
 fn see(device: u32) -> Command {
     let user = "bob".into();
-    Command::SeeDevice(SeeDevice {
+    Command::TouchDevice(TouchDevice {
         user,
         device,
         has_left: false,
@@ -85,15 +85,15 @@ fn a_code_links_one_device_and_the_others_are_told() {
     );
     assert_eq!(shard.done(create_link(1, "code")), Ok(false));
     let before = shard.rows();
-    let refused = Err(Code::WrongPin);
-    assert_eq!(add_device(&mut shard, link("laptop", "other")), refused);
+    let rejected = Err(Code::WrongPin);
+    assert_eq!(add_device(&mut shard, link("laptop", "other")), rejected);
     let nobody = AddDevice {
         user: "nobody".into(),
         ..link("laptop", "code")
     };
-    assert_eq!(add_device(&mut shard, nobody), refused);
+    assert_eq!(add_device(&mut shard, nobody), rejected);
     shard.now_ms += LINK_VALID_MS;
-    assert_eq!(add_device(&mut shard, link("laptop", "code")), refused);
+    assert_eq!(add_device(&mut shard, link("laptop", "code")), rejected);
     assert_eq!(shard.rows().len(), before.len());
 
     assert_eq!(shard.done(create_link(1, "code")), Ok(false));
@@ -103,7 +103,7 @@ fn a_code_links_one_device_and_the_others_are_told() {
         Ok(3),
         "again"
     );
-    assert_eq!(add_device(&mut shard, link("tablet", "code")), refused);
+    assert_eq!(add_device(&mut shard, link("tablet", "code")), rejected);
     assert_eq!(notices(&shard), [(1, "added", "laptop".to_owned())]);
     assert_eq!(
         shard.user("bob").devices[2].cursor_seq,

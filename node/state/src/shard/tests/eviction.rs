@@ -13,29 +13,29 @@ fn small() -> Shard {
     shard
 }
 
-/// Sends messages until one is refused. Returns the position of that message, and the reason.
+/// Sends messages until one is rejected. Returns the position of that message, and the reason.
 fn flood(shard: &mut Shard, from: &str, first: u64) -> (u64, Code) {
     let sent = (first..first + 1000).map(|n| (n, shard.say(from, "bob", item(n))));
-    let mut refused = sent.filter_map(|(n, answer)| Some((n, answer.err()?)));
-    refused.next().unwrap()
+    let mut rejected = sent.filter_map(|(n, response)| Some((n, response.err()?)));
+    rejected.next().unwrap()
 }
 
-/// Regression test: one sender filled a queue, and messages of all other senders were refused.
+/// Regression test: one sender filled a queue, and messages of all other senders were rejected.
 #[test]
 fn a_sender_leaves_room_for_the_next() {
     let mut shard = small();
-    let (refused, code) = flood(&mut shard, "alice", 1);
+    let (rejected, code) = flood(&mut shard, "alice", 1);
     assert_eq!(code, Code::SenderQuota);
-    assert!((50..60).contains(&refused), "{refused}");
+    assert!((50..60).contains(&rejected), "{rejected}");
     assert_eq!(shard.say("carol", "bob", item(1)), Ok(Status::Accepted));
-    // The refusal is final and has taken its position. When the recipient acknowledges entries, there is room for more.
+    // The rejection is final and has taken its position. When the recipient acknowledges entries, there is room for more.
     assert_eq!(
-        shard.say("alice", "bob", item(refused)),
+        shard.say("alice", "bob", item(rejected)),
         Err(Code::SenderQuota)
     );
-    assert_eq!(shard.ack("bob", 1, refused), Ok((refused, false)));
+    assert_eq!(shard.ack("bob", 1, rejected), Ok((rejected, false)));
     assert_eq!(
-        shard.say("alice", "bob", item(refused + 1)),
+        shard.say("alice", "bob", item(rejected + 1)),
         Ok(Status::Accepted)
     );
 }
@@ -106,21 +106,21 @@ fn entries_that_no_device_has_are_not_evicted() {
     shard.add("bob", "laptop");
     fill(&mut shard, 1..=20);
     assert_eq!(shard.ack("bob", 2, 20), Ok((20, false)));
-    let mut answers = (21..200).map(|position| shard.say("alice", "bob", item(position)));
-    assert_eq!(answers.find_map(Result::err), Some(Code::SenderQuota));
+    let mut responses = (21..200).map(|position| shard.say("alice", "bob", item(position)));
+    assert_eq!(responses.find_map(Result::err), Some(Code::SenderQuota));
     assert_eq!(shard.seqs("bob")[0], 21);
 }
 
-/// Two senders fill a queue of two entries, and the next message is refused.
+/// Two senders fill a queue of two entries, and the next message is rejected.
 #[test]
 fn a_queue_is_full_when_no_device_takes_anything() {
     let mut shard = small();
     shard.limits.queue_entries_max = 2;
-    for (from, answer) in [
+    for (from, response) in [
         ("alice", Ok(Status::Accepted)),
         ("carol", Ok(Status::Accepted)),
         ("bob", Err(Code::QueueFull)),
     ] {
-        assert_eq!(shard.say(from, "bob", item(1)), answer);
+        assert_eq!(shard.say(from, "bob", item(1)), response);
     }
 }

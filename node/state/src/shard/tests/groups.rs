@@ -5,7 +5,9 @@ use roost_base::types::ShardId;
 use roost_proto::storage::change_group::Action;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::outbox_item::Content;
-use roost_proto::storage::{GroupEdit, GroupTicks, OutboxHead, SendItem, SetBlocked, SetContact};
+use roost_proto::storage::{
+    GroupEdit, GroupReceipts, OutboxHead, SendItem, SetBlocked, SetContact,
+};
 use roost_proto::v1::{
     Code, Envelope, GroupMember, GroupNotice, GroupRole, Kind, Notice, Receipt, Status, notice,
 };
@@ -84,7 +86,7 @@ fn messages(shard: &Shard, user: &str) -> Vec<(String, String, u64)> {
     let queue = queue(shard, user).into_iter();
     let messages = queue.filter(|it| it.group == GROUP && it.kind() != Kind::Notice);
     messages
-        .map(|it| (it.id, it.from, it.place.unwrap().seq))
+        .map(|it| (it.id, it.from, it.message_ref.unwrap().seq))
         .collect()
 }
 
@@ -205,13 +207,13 @@ fn members_hear_of_new_ones_although_a_shard_does_not_answer() {
     );
     let asked = shard.outbox_of(ShardId(0).copies());
     shard.one(inbound(ShardId(0).copies(), asked));
-    let mut answers = shard.outbox();
-    for (_, answer) in &mut answers {
-        if let Some(Content::GroupAnswer(answer)) = &mut answer.content {
-            answer.absent.clear();
+    let mut responses = shard.outbox();
+    for (_, response) in &mut responses {
+        if let Some(Content::GroupResponse(response)) = &mut response.content {
+            response.absent.clear();
         }
     }
-    shard.one(inbound(ShardId(0), answers));
+    shard.one(inbound(ShardId(0), responses));
     let heard = |shard: &Shard| notices(shard, "bob").contains(&news(&["dave"], &[]));
     assert!(!heard(&shard));
     shard.now_ms += 1_000;
@@ -224,13 +226,13 @@ fn members_hear_of_new_ones_although_a_shard_does_not_answer() {
 #[test]
 fn roles_decide_who_may_change_a_group_but_everybody_may_leave() {
     let mut shard = shard();
-    for refused in [
+    for rejected in [
         change("bob", &["dave"], &[]),
         change("bob", &[], &["carol"]),
         change_by("bob", false, "Bob's", &[], &["bob"]),
         give("bob", "bob", GroupRole::Admin),
     ] {
-        assert_eq!(shard.done(refused), Err(Code::Forbidden));
+        assert_eq!(shard.done(rejected), Err(Code::Forbidden));
     }
     assert_eq!(
         shard.done(give("alice", "carol", GroupRole::Admin)),
@@ -238,11 +240,11 @@ fn roles_decide_who_may_change_a_group_but_everybody_may_leave() {
     );
     assert_eq!(shard.done(change("carol", &["dave"], &[])), Ok(false));
     assert_eq!(shard.done(change("carol", &[], &["dave"])), Ok(false));
-    for refused in [
+    for rejected in [
         change("carol", &[], &["alice"]),
         give("carol", "bob", GroupRole::Admin),
     ] {
-        assert_eq!(shard.done(refused), Err(Code::Forbidden));
+        assert_eq!(shard.done(rejected), Err(Code::Forbidden));
     }
     let stranger = change("dave", &["dave"], &[]);
     assert_eq!(shard.done(stranger), Err(Code::NotFound));
@@ -347,7 +349,7 @@ fn told(shard: &Shard, user: &str) -> Vec<(Status, u64, u64)> {
     let of_group = receipts.filter(|receipt| receipt.peer == GROUP);
     let ranges = of_group.flat_map(|receipt: Receipt| {
         let status = receipt.status();
-        let exactly = receipt.exactly.into_iter();
+        let exactly = receipt.ranges.into_iter();
         exactly.map(move |range| (status, range.first, range.last))
     });
     ranges.collect()
@@ -376,7 +378,7 @@ fn a_sender_is_told_when_everybody_has_a_message() {
     shard.pump();
     ack_all(&mut shard, "bob");
     assert_eq!(told(&shard, "alice"), []);
-    let ticks: GroupTicks = shard.read().group_ticks(GROUP, 3).unwrap().unwrap();
+    let ticks: GroupReceipts = shard.read().group_ticks(GROUP, 3).unwrap().unwrap();
     assert_eq!((count(&ticks.recipients), count(&ticks.delivered)), (2, 1));
     ack_all(&mut shard, "carol");
     let delivered = [(Status::Delivered, 3, 3), (Status::Delivered, 5, 5)];

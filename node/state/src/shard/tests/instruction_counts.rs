@@ -68,7 +68,7 @@ fn acks(seq: u64) -> Vec<Command> {
 
 fn is_accepted(outcome: &Outcome) -> bool {
     match &outcome.outcome {
-        Some(outcome::Outcome::Send(send)) => verdict(&send.answers[0]) == Ok(Status::Accepted),
+        Some(outcome::Outcome::Send(send)) => verdict(&send.responses[0]) == Ok(Status::Accepted),
         _ => false,
     }
 }

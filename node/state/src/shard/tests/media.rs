@@ -40,7 +40,7 @@ fn files_take_room_until_they_are_forgotten() {
     assert_eq!(bytes(&shard), 100_000 + (64 << 10));
     assert_eq!(shard.done(begin("c", 100_000)), Err(Code::QueueFull));
     for _ in 0..2 {
-        assert_eq!(shard.done(change("a", Step::Forget(true))), Ok(false));
+        assert_eq!(shard.done(change("a", Step::Delete(true))), Ok(false));
     }
     assert_eq!(bytes(&shard), 64 << 10);
     assert_eq!(shard.done(begin("c", 100_000)), Ok(false));
@@ -51,7 +51,7 @@ fn files_take_room_until_they_are_forgotten() {
 fn a_file_expires_when_its_time_is_over() {
     let mut shard = Shard::new();
     assert_eq!(shard.done(begin("a", 5)), Ok(false));
-    let whole = || change("a", Step::Whole(b"digest".as_slice().into()));
+    let whole = || change("a", Step::Complete(b"digest".as_slice().into()));
     assert_eq!(shard.done(whole()), Ok(false));
     let is_there = |shard: &Shard| shard.read().media("alice", "a").unwrap().is_some();
     shard.now_ms += TTL_MS - 1;
@@ -175,15 +175,15 @@ fn the_file_of_a_deleted_message_is_deleted() {
             }],
             ..Send::default()
         };
-        let place = shard.send(send).remove(0).place;
+        let place = shard.send(send).remove(0).message_ref;
         shard.settle();
         let last = *shard.seqs("bob").last().unwrap();
         assert_eq!(shard.ack("bob", 1, last), Ok((last, false)));
         let deletion = SendItem {
-            about: Some(Box::new(Reference {
+            relates_to: Some(Box::new(Reference {
                 relation: Relation::Deletion.into(),
                 author: "alice".into(),
-                place,
+                message_ref: place,
             })),
             ..item(if deletes == "alice" { 2 } else { 1 })
         };

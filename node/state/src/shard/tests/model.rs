@@ -62,8 +62,8 @@ pub(crate) struct PairModel {
 
 impl PairModel {
     fn advance(&mut self, limits: &Limits, item: &SendItem, now_ms: u64) {
-        let full = self.chains.len() == limits.chains_max as usize;
-        if full && !self.chains.contains_key(&item.chain) {
+        let full = self.chains.len() == limits.producers_max as usize;
+        if full && !self.chains.contains_key(&item.producer_id) {
             let idle = self
                 .chains
                 .iter()
@@ -71,7 +71,8 @@ impl PairModel {
             let idle = *idle.unwrap().0;
             self.chains.remove(&idle);
         }
-        self.chains.insert(item.chain, (item.position + 1, now_ms));
+        self.chains
+            .insert(item.producer_id, (item.position + 1, now_ms));
     }
 }
 
@@ -194,23 +195,26 @@ impl Model {
         let window_ms = limits.dedup_window_ms;
         pair.chains
             .retain(|_, (_, used_ms)| *used_ms + window_ms >= now_ms);
-        let is_its_turn =
-            item.position == pair.chains.get(&item.chain).map_or(1, |(next, _)| *next);
+        let is_its_turn = item.position
+            == pair
+                .chains
+                .get(&item.producer_id)
+                .map_or(1, |(next, _)| *next);
         let known = pair.ids.get(&item.id).cloned();
-        if let Some((_, answer)) = &known {
-            // The message was refused because the recipient had no account, and the account exists now.
-            let is_open = is_its_turn && exists && *answer == Err(Code::NotFound);
+        if let Some((_, response)) = &known {
+            // The message was rejected because the recipient had no account, and the account exists now.
+            let is_open = is_its_turn && exists && *response == Err(Code::NotFound);
             if !is_open {
                 if is_its_turn {
                     pair.advance(limits, item, now_ms);
                 }
-                return answer.clone().map(|place| self.status(&place));
+                return response.clone().map(|place| self.status(&place));
             }
         }
-        match pair.chains.get(&item.chain) {
-            Some((next, _)) if item.position < *next => return Err(Code::AlreadyAnswered),
+        match pair.chains.get(&item.producer_id) {
+            Some((next, _)) if item.position < *next => return Err(Code::PositionTaken),
             Some((next, _)) if item.position > *next => return Err(Code::PositionGap),
-            None if item.position > 1 => return Err(Code::UnknownChain),
+            None if item.position > 1 => return Err(Code::UnknownProducer),
             _ => {}
         }
         if item.sent_at_ms > now_ms + AHEAD_MS {
@@ -222,12 +226,12 @@ impl Model {
         let before = known.map(|(part, _)| part);
         let part = uses.count(self.part_ids_max, now_ms, item.sent_at_ms, before);
         pair.advance(limits, item, now_ms);
-        let answer = self.accept(limits, from, device, to, item);
+        let response = self.accept(limits, from, device, to, item);
         let key = (to.to_owned(), from.to_owned(), device);
-        let row = (part, answer.clone());
+        let row = (part, response.clone());
         let ids = &mut self.pairs.get_mut(&key).unwrap().ids;
         ids.insert(item.id.clone(), row);
-        answer.map(|_| Status::Accepted)
+        response.map(|_| Status::Accepted)
     }
 
     fn accept(
@@ -238,8 +242,8 @@ impl Model {
         to: &str,
         item: &SendItem,
     ) -> Result<EntryPlace, Code> {
-        if item.refuse() != Code::Unspecified {
-            return Err(item.refuse());
+        if item.rejection() != Code::Unspecified {
+            return Err(item.rejection());
         }
         let now_ms = self.now_ms;
         let kept_ms = self.first_day * DAY_MS + AHEAD_MS;
@@ -523,8 +527,8 @@ impl Model {
         let known = ids
             .get(&message.id)
             .filter(|(part, _)| uses.remembers(*part));
-        let replaced = |answer| [Ok(place.clone()), Err(Code::IdTooOld)].contains(answer);
-        if known.is_some_and(|(_, answer)| !replaced(answer)) {
+        let replaced = |response| [Ok(place.clone()), Err(Code::IdTooOld)].contains(response);
+        if known.is_some_and(|(_, response)| !replaced(response)) {
             return;
         }
         let before = known.map(|(part, _)| *part);

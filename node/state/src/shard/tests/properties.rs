@@ -172,7 +172,7 @@ impl Trial {
             queue_bytes_max: 200,
             dedup_window_ms: 3 * DAY_MS,
             sender_ids_max: 40,
-            chains_max: 2,
+            producers_max: 2,
             devices_max: 3,
             ..shard.limits
         };
@@ -203,7 +203,7 @@ impl Trial {
         self.shard.one(command)
     }
 
-    /// Applies a command like a client: sends it again if it is refused because the outbox has too little `room`.
+    /// Applies a command like a client: sends it again if it is rejected because the outbox has too little `room`.
     fn until_taken(&mut self, command: Command, room: Option<u64>) -> outcome::Outcome {
         let limits = self.shard.limits;
         if let Some(room) = room {
@@ -212,7 +212,7 @@ impl Trial {
         let outcome = self.one(command.clone());
         self.shard.limits = limits;
         match outcome {
-            outcome::Outcome::Refused(error) if error.code() == Code::Overloaded => {
+            outcome::Outcome::Rejected(error) if error.code() == Code::Overloaded => {
                 self.settle();
                 self.one(command)
             }
@@ -257,14 +257,14 @@ impl Trial {
                 assert!(!done.more);
                 Ok(())
             }
-            outcome::Outcome::Refused(error) => Err(error.code()),
-            other => panic!("neither done nor refused: {other:?}"),
+            outcome::Outcome::Rejected(error) => Err(error.code()),
+            other => panic!("neither done nor rejected: {other:?}"),
         }
     }
 
     fn run(&mut self, op: &Operation) {
         let limits = self.shard.limits;
-        // While deletions are left over, other operations may be refused for now. So these deletions are finished
+        // While deletions are left over, other operations may be rejected for now. So these deletions are finished
         // first.
         let goes_on = matches!(
             op,
@@ -391,7 +391,7 @@ impl Trial {
                 assert!(!ack.more);
                 Ok(ack.cursor.unwrap().seq)
             }
-            outcome::Outcome::Refused(error) => Err(error.code()),
+            outcome::Outcome::Rejected(error) => Err(error.code()),
             other => panic!("not an ack's outcome: {other:?}"),
         };
         assert_eq!(got, expected, "ack of {seq} by {user}/{device}");
@@ -424,7 +424,7 @@ impl Trial {
         let expected = self.model.add_device(&self.shard.limits, user, device);
         let got = match self.one(add(user, device)) {
             outcome::Outcome::Device(added) => Ok((added.device, added.incarnation)),
-            outcome::Outcome::Refused(error) => Err(error.code()),
+            outcome::Outcome::Rejected(error) => Err(error.code()),
             other => panic!("not a device's outcome: {other:?}"),
         };
         assert_eq!(got, expected);
@@ -454,13 +454,13 @@ impl Trial {
             let age_ms = draw.age_steps * STEP_MS as i64;
             let item = SendItem {
                 id,
-                chain: draw.chain,
+                producer_id: draw.chain,
                 position: position.saturating_add_signed(draw.shift).max(1),
                 kind: Kind::Data.into(),
                 body: Bytes::from(vec![7; draw.body]),
                 sent_at_ms: self.shard.now_ms.saturating_add_signed(-age_ms),
                 ttl_ms: draw.ttl_steps * STEP_MS,
-                refuse: match draw.body {
+                rejection: match draw.body {
                     // The session finds this, because it checks the size of bodies.
                     0 => Code::TooLarge.into(),
                     _ => Code::Unspecified.into(),
@@ -481,12 +481,12 @@ impl Trial {
         let outcome::Outcome::Send(outcome) = self.one(Command::Send(send.clone())) else {
             panic!("not a send's outcome");
         };
-        let got: Vec<_> = outcome.answers.iter().map(verdict).collect();
+        let got: Vec<_> = outcome.responses.iter().map(verdict).collect();
         assert_eq!(got, expected, "{send:?}");
-        for answer in outcome.answers {
-            if let Some(place) = answer.place {
+        for response in outcome.responses {
+            if let Some(place) = response.message_ref {
                 let place = (to.to_owned(), place.incarnation, place.seq);
-                let message = (from.to_owned(), device, answer.id);
+                let message = (from.to_owned(), device, response.id);
                 let first = self.places.entry(place).or_insert(message.clone());
                 assert_eq!(*first, message, "a place is given twice");
             }
@@ -590,7 +590,7 @@ impl Trial {
             assert_eq!(user.bytes, self.model.held_bytes(name));
             assert_eq!(user.done_seq, expected.done_seq, "{name}");
             assert_eq!(user.trimmed_seq, expected.done_seq, "{name}");
-            assert_eq!(user.told_seq, user.delivered_seq);
+            assert_eq!(user.reported_seq, user.delivered_seq);
             assert_eq!(user.next_seq, expected.next_seq);
             assert!(!user.trimming);
             let slice = self.shard.read().entries(name, 1, 99, u64::MAX).unwrap();
@@ -700,7 +700,7 @@ fn tick(told: &mut Told, to: &str, receipt: &Receipt) {
             ticks.read = receipt.up_to_seq;
         }
         Status::Expired => {
-            for range in &receipt.exactly {
+            for range in &receipt.ranges {
                 assert!(range.first > ticks.delivered.max(ticks.read));
                 ticks.expired.extend(range.first..=range.last);
             }

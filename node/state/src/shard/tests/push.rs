@@ -4,7 +4,7 @@ use roost_base::types::{DeviceId, UserId};
 use roost_proto::accounts::PushService;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{
-    DeviceName, FinishJob, JobId, RunJob, SeeDevice, SendItem, SetPush, Wake, WakeDevices, job,
+    DeviceName, FinishJob, JobId, RunJob, SendItem, SetPush, TouchDevice, Wake, WakeDevices, job,
 };
 use roost_proto::v1::{Code, Status};
 
@@ -137,7 +137,7 @@ fn a_device_that_has_connected_is_back() {
     let mut shard = shard();
     say(&mut shard, 1, false);
     plan(&mut shard);
-    let see = Command::SeeDevice(SeeDevice {
+    let see = Command::TouchDevice(TouchDevice {
         user: "bob".to_owned(),
         device: 1,
         has_left: false,
@@ -200,8 +200,8 @@ fn an_invalid_token_is_forgotten() {
     say(&mut shard, 5, false);
     assert_eq!(shard.effects.asleep, []);
     let long = "x".repeat(crate::shard::TOKEN_BYTES_MAX + 1);
-    let refused = shard.done(set_push(PushService::Fcm, &long));
-    assert_eq!(refused, Err(Code::TooLarge));
+    let rejected = shard.done(set_push(PushService::Fcm, &long));
+    assert_eq!(rejected, Err(Code::TooLarge));
 }
 
 /// Goal: after a week in which the push service took nothing, the next message tries again.
@@ -222,7 +222,7 @@ fn a_wake_up_that_nobody_takes_ends() {
     // The chain is forgotten by now.
     let now = SendItem {
         id: "later".to_owned(),
-        chain: 2,
+        producer_id: 2,
         sent_at_ms: shard.now_ms,
         ..item(1)
     };

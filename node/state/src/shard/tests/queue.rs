@@ -36,13 +36,13 @@ fn entries_wait_for_the_slowest_device() {
 }
 
 #[test]
-fn cursors_of_another_queue_are_refused() {
+fn cursors_of_another_queue_are_rejected() {
     let mut shard = Shard::new();
     fill(&mut shard, 1..=2);
     assert_eq!(shard.ack("bob", 1, 3), Err(Code::BadCursor));
     assert!(matches!(
         shard.one(ack("bob", 1, 2, 1)),
-        outcome::Outcome::Refused(error) if error.code() == Code::BadCursor
+        outcome::Outcome::Rejected(error) if error.code() == Code::BadCursor
     ));
     assert_eq!(shard.ack("bob", 1, 2), Ok((2, false)));
     assert_eq!(shard.ack("bob", 1, 1), Ok((2, false)));
@@ -160,7 +160,7 @@ fn acks_and_trims_go_in_bounded_steps() {
     assert_eq!(shard.read().trims(None, 9).unwrap(), shard.effects.trims);
     assert_eq!(shard.effects.trims.len(), 1);
     let trim = || Command::Trim(Trim { user: "bob".into() });
-    // While entries are being deleted, the refusal must be retryable, not final.
+    // While entries are being deleted, the rejection must be retryable, not final.
     shard.limits.queue_entries_max = 10;
     assert_eq!(
         shard.say("alice", "bob", item(10_001)),

@@ -51,7 +51,7 @@ fn receipts_merge_into_one_row_a_kind() {
 }
 
 #[test]
-fn a_full_outbox_refuses_acks_and_changes_nothing() {
+fn a_full_outbox_rejects_acks_and_changes_nothing() {
     let mut shard = Shard::new();
     shard.limits.outbox_rows_max = 1;
     fill(&mut shard, 1..=1);
@@ -107,7 +107,7 @@ fn inbound_rows_are_applied_once() {
 }
 
 #[test]
-fn read_is_refused_beyond_what_the_device_has() {
+fn read_is_rejected_beyond_what_the_device_has() {
     let mut shard = Shard::new();
     fill(&mut shard, 1..=2);
     assert_eq!(shard.ack("bob", 1, 1), Ok((1, false)));
@@ -136,7 +136,7 @@ fn an_abandoned_device_holds_up_no_ticks() {
 }
 
 /// Regression test, found by the simulation (seed 219): the answer to an acknowledgement skipped an expired message,
-/// and a read mark up to that answer was refused for good.
+/// and a read mark up to that answer was rejected for good.
 #[test]
 fn the_cursor_in_an_answer_can_be_marked_as_read() {
     let mut shard = Shard::new();
@@ -212,7 +212,7 @@ fn receipts_older_than_any_message_make_way_for_new_ones() {
 fn fill_now(shard: &mut Shard, position: u64) {
     let mut item = item(position);
     item.sent_at_ms = shard.now_ms;
-    item.chain = position;
+    item.producer_id = position;
     item.position = 1;
     assert_eq!(shard.say("alice", "bob", item), Ok(Status::Accepted));
 }

@@ -10,10 +10,10 @@ use crate::testing::harness::*;
 
 fn about(relation: Relation, author: &str, seq: u64, position: u64, text: &str) -> SendItem {
     SendItem {
-        about: Some(Box::new(Reference {
+        relates_to: Some(Box::new(Reference {
             relation: relation.into(),
             author: author.to_owned(),
-            place: Some(Cursor {
+            message_ref: Some(Cursor {
                 incarnation: 1,
                 seq,
             }),
@@ -29,12 +29,7 @@ fn read(shard: &Shard, user: &str) -> Vec<(String, bool)> {
     let envelopes = slice.unwrap().entries.into_iter();
     let envelopes = envelopes.filter_map(|(_, entry)| entry.envelope);
     let messages = envelopes.filter(|envelope| !envelope.from.is_empty());
-    let shown = |it: Envelope| {
-        (
-            String::from_utf8(it.body.to_vec()).unwrap(),
-            it.is_withdrawn,
-        )
-    };
+    let shown = |it: Envelope| (String::from_utf8(it.body.to_vec()).unwrap(), it.is_redacted);
     messages.map(shown).collect()
 }
 
@@ -66,8 +61,8 @@ fn only_its_author_withdraws_a_message() {
             Ok(Status::Accepted),
         ),
     ];
-    for (item, answer) in others {
-        assert_eq!(shard.say("carol", "bob", item), answer);
+    for (item, response) in others {
+        assert_eq!(shard.say("carol", "bob", item), response);
     }
     assert_eq!(
         read(&shard, "bob"),
@@ -84,14 +79,14 @@ fn only_its_author_withdraws_a_message() {
     assert_eq!(shard.user("bob").bytes, 0);
 }
 
-/// Regression: the refusal of a forged deletion told whether a number has an account, and nobody noticed the question.
+/// Regression: the rejection of a forged deletion told whether a number has an account, and nobody noticed the question.
 #[test]
 fn a_forged_deletion_tells_nothing_about_its_recipient() {
     let mut shard = Shard::new();
     let forged = || about(Relation::Deletion, "carol", 1, 1, "");
     for recipient in ["bob", "nobody"] {
-        let answer = shard.say("alice", recipient, forged());
-        assert_eq!(answer, Err(Code::Forbidden), "to {recipient}");
+        let response = shard.say("alice", recipient, forged());
+        assert_eq!(response, Err(Code::Forbidden), "to {recipient}");
     }
 }
 
@@ -150,8 +145,8 @@ fn say(shard: &mut Shard, to: &str, item: SendItem) -> u64 {
         copies: true,
         ..Send::default()
     };
-    let answer = shard.send(send).remove(0);
-    answer.place.expect("accepted").seq
+    let response = shard.send(send).remove(0);
+    response.message_ref.expect("accepted").seq
 }
 
 /// The texts that are left anywhere in a queue.

@@ -155,7 +155,7 @@ fn a_lost_message_is_told_as_expired_not_as_delivered() {
     // Alice's client is further in its chain than the shard knows, and begins a new one.
     assert_eq!(shard.say("alice", "bob", item(4)), Err(Code::PositionGap));
     let next = SendItem {
-        chain: 2,
+        producer_id: 2,
         position: 1,
         ..item(4)
     };

@@ -71,7 +71,7 @@ fn a_copy_reaches_the_other_devices_and_is_deleted_when_they_have_it() {
         seq: 1,
     };
     assert_eq!((&copy.from[..], &copy.to[..]), ("alice", "bob"));
-    assert_eq!((copy.place, &copy.id[..]), (Some(place), "m1"));
+    assert_eq!((copy.message_ref, &copy.id[..]), (Some(place), "m1"));
 
     let own = Range { first: 2, last: 3 };
     assert_eq!(seen_by(&shard, PHONE), (vec![1], vec![own]));
@@ -121,7 +121,7 @@ fn read_on_phone(shard: &mut Shard, seq: u64) -> Result<bool, Code> {
         device: PHONE.0,
         from: "bob".into(),
         up_to: at(seq),
-        place: None,
+        message_ref: None,
         copies: true,
     }))
 }
@@ -196,7 +196,7 @@ fn a_new_account_gets_no_copies_of_earlier_messages() {
 /// Goal: copies that wait for a shard without a leader do not stop acknowledgements, and senders without other devices.
 /// Method: the outbox says that it is full.
 #[test]
-fn at_the_bound_a_message_is_refused_and_changes_nothing() {
+fn at_the_bound_a_message_is_rejected_and_changes_nothing() {
     let mut shard = shard();
     let key = Key::OutboxHead(HOME, ShardId(0).copies()).encode();
     let full = OutboxHead {

@@ -72,7 +72,7 @@ fn pin_hash(shard: &Shard, request: &[u8]) -> Bytes {
 fn device(outcome: outcome::Outcome) -> Result<u32, (Code, u64)> {
     match outcome {
         outcome::Outcome::Device(added) => Ok(added.device),
-        outcome::Outcome::Refused(error) => Err((error.code(), error.retry_after_ms)),
+        outcome::Outcome::Rejected(error) => Err((error.code(), error.retry_after_ms)),
         other => panic!("not a device's outcome: {other:?}"),
     }
 }
@@ -80,7 +80,7 @@ fn device(outcome: outcome::Outcome) -> Result<u32, (Code, u64)> {
 fn ask(shard: &mut Shard, number: u8, network: u64) -> Result<(), u64> {
     match shard.one(request(number, network)) {
         outcome::Outcome::Done(_) => Ok(()),
-        outcome::Outcome::Refused(error) if error.code() == Code::TooManyRequests => {
+        outcome::Outcome::Rejected(error) if error.code() == Code::TooManyRequests => {
             Err(error.retry_after_ms)
         }
         other => panic!("neither done nor too many: {other:?}"),
@@ -120,12 +120,12 @@ fn locked_up() -> Shard {
 }
 
 fn see(shard: &mut Shard) {
-    let see = SeeDevice {
+    let see = TouchDevice {
         user: PHONE.into(),
         device: 1,
         has_left: false,
     };
-    assert_eq!(shard.done(Command::SeeDevice(see)), Ok(false));
+    assert_eq!(shard.done(Command::TouchDevice(see)), Ok(false));
 }
 
 #[test]
@@ -158,8 +158,8 @@ fn a_wrong_pin_counts_once_and_five_end_the_request() {
     assert_eq!(ask(&mut shard, 1, 1), Ok(()));
     assert_eq!(ask(&mut shard, 2, 2), Ok(()));
     for attempt in [1, 1, 2, 2, 3, 4, 5, 5] {
-        let answer = register(&mut shard, wrong(1, attempt));
-        assert_eq!(answer, Err((Code::WrongPin, 0)));
+        let response = register(&mut shard, wrong(1, attempt));
+        assert_eq!(response, Err((Code::WrongPin, 0)));
     }
     let expired = Err((Code::PinExpired, 0));
     assert_eq!(register(&mut shard, wrong(1, 6)), expired);
@@ -184,8 +184,8 @@ fn a_pin_is_valid_for_ten_minutes() {
     let mut shard = Shard::empty();
     assert_eq!(ask(&mut shard, 1, 1), Ok(()));
     shard.now_ms += PIN_VALID_MS;
-    let answer = register(&mut shard, right(1, 1));
-    assert_eq!(answer, Err((Code::PinExpired, 0)));
+    let response = register(&mut shard, right(1, 1));
+    assert_eq!(response, Err((Code::PinExpired, 0)));
     assert_eq!(jobs(&shard).len(), 2);
     shard.run_jobs();
     assert_eq!(jobs(&shard).len(), 1, "a PIN that has expired is not sent");
@@ -244,7 +244,7 @@ fn the_lock_is_asked_for_and_wrong_codes_give_growing_pauses() {
     }
     assert_eq!(register(&mut shard, with("right")), Ok(2));
     assert_eq!(
-        shard.read().account(PHONE).unwrap().registration_tries,
+        shard.read().account(PHONE).unwrap().registration_attempts,
         None
     );
 }
@@ -275,10 +275,10 @@ fn the_lock_ends_when_no_device_was_connected_for_a_week() {
         assert_eq!(shard.done(remove_device(PHONE, "phone")), Ok(false));
         shard.now_ms += days * DAY_MS;
         assert_eq!(ask(&mut shard, 1, 1), Ok(()));
-        let answer = register(&mut shard, right(1, 9));
+        let response = register(&mut shard, right(1, 9));
         match days {
-            7 => assert_eq!(answer, Err((Code::Locked, 0))),
-            _ => assert_eq!(answer, Ok(2)),
+            7 => assert_eq!(response, Err((Code::Locked, 0))),
+            _ => assert_eq!(response, Ok(2)),
         }
     }
 }
@@ -287,7 +287,7 @@ fn the_lock_ends_when_no_device_was_connected_for_a_week() {
 /// out. Method: a stranger does that, and the owner registers again without the code, before the lock counts and after.
 #[test]
 fn the_first_lock_counts_after_a_week_and_all_devices_are_told() {
-    for (after_ms, answer) in [
+    for (after_ms, response) in [
         (LOCK_COUNTS_AFTER_MS - 1, Ok(3)),
         (LOCK_COUNTS_AFTER_MS, Err((Code::Locked, 0))),
     ] {
@@ -311,8 +311,8 @@ fn the_first_lock_counts_after_a_week_and_all_devices_are_told() {
 
         shard.now_ms += after_ms;
         assert_eq!(ask(&mut shard, 1, 1), Ok(()));
-        assert_eq!(register(&mut shard, right(1, 9)), answer);
-        if answer.is_ok() {
+        assert_eq!(register(&mut shard, right(1, 9)), response);
+        if response.is_ok() {
             let account = shard.read().account(PHONE).unwrap();
             assert!(account.lock_hash.is_empty(), "the stranger's lock is gone");
         }

@@ -97,7 +97,7 @@ impl<'a> Key<'a> {
             Self::Expiry(..) => "expiry row",
             Self::SentId(..) => "remembered id",
             Self::Sender(..) => "sender",
-            Self::SenderUse(..) => "sender use",
+            Self::DedupUsage(..) => "sender use",
             Self::ReadMark(..) => "read mark",
             Self::Receipt(..) => "receipt",
             Self::ReceiptIndex(..) => "receipt index",
@@ -173,7 +173,7 @@ impl<'a> Key<'a> {
                 .hash(recipient)
                 .hash(sender)
                 .u32(device.0),
-            Self::SenderUse(home, sender, device) => Writer::state(home, o::SENDER_USE)
+            Self::DedupUsage(home, sender, device) => Writer::state(home, o::SENDER_USE)
                 .hash(sender)
                 .u32(device.0),
             Self::ReadMark(home, reader, sender) => {
@@ -323,7 +323,7 @@ impl<'a> Key<'a> {
                 },
             ),
             ordinal::SENDER => Self::Sender(home, r.hash()?, r.hash()?, DeviceId(r.u32()?)),
-            ordinal::SENDER_USE => Self::SenderUse(home, r.hash()?, DeviceId(r.u32()?)),
+            ordinal::SENDER_USE => Self::DedupUsage(home, r.hash()?, DeviceId(r.u32()?)),
             ordinal::READ_MARK => Self::ReadMark(home, r.text()?, r.hash()?),
             ordinal::RECEIPT => Self::Receipt(home, r.text()?, r.u64()?),
             ordinal::RECEIPT_INDEX => Self::ReceiptIndex(home, r.text()?, r.hash()?, r.status()?),

@@ -72,13 +72,13 @@ pub enum Key<'a> {
     Entry(Home, &'a str, u64),
     /// State, `R G 5 due_ms(8) user`: empty. At most one a user (`User.expiry_due_ms`), none for an empty queue.
     Expiry(Home, u64, &'a str),
-    /// State, `R G 6 day(4) #sender device(4) part(1) #recipient id`: `storage.SentId`. Until its day leaves the window,
+    /// State, `R G 6 day(4) #sender device(4) part(1) #recipient id`: `storage.DedupEntry`. Until its day leaves the window,
     /// or until its sender device has sent too many newer ids.
     SentId(Home, SentId<'a>),
     /// State, `R G 7 #recipient #sender device(4)`: `storage.Sender`. Until its last day leaves the window.
     Sender(Home, UserHash, UserHash, DeviceId),
-    /// State, `R G 8 #sender device(4)`: `storage.SenderUse`. As Sender.
-    SenderUse(Home, UserHash, DeviceId),
+    /// State, `R G 8 #sender device(4)`: `storage.DedupUsage`. As Sender.
+    DedupUsage(Home, UserHash, DeviceId),
     /// State, `R G 9 reader #sender`: `storage.ReadMarkRow`. While the reader's account exists.
     ReadMark(Home, &'a str, UserHash),
     /// State, `R G 10 user revision(8)`: `storage.ReceiptRow`. Until every device of the user has acknowledged it.
@@ -126,7 +126,7 @@ pub enum Key<'a> {
     Group(Home, &'a str),
     /// State, `R G 30 group number`: `storage.MemberRow`. While the user is a member.
     Member(Home, &'a str, u64),
-    /// State, `R G 31 group seq`: `storage.GroupTicks`. For 30 days, at most [`TICKS_MAX`](crate::shard::groups::group_receipts::TICKS_MAX) in a group.
+    /// State, `R G 31 group seq`: `storage.GroupReceipts`. For 30 days, at most [`TICKS_MAX`](crate::shard::groups::group_receipts::TICKS_MAX) in a group.
     GroupTicks(Home, &'a str, u64),
     /// State, `R G 32 user group`: `storage.MembershipRow`. While the user is a member.
     Membership(Home, &'a str, &'a str),

@@ -65,7 +65,7 @@ fn layouts_are_frozen() {
             "0000000000000102 00000003 07 72000000000000000000000000000000 73000000000000000000000000000000 00000004",
         ),
         (
-            Key::SenderUse(h, hash("s"), DeviceId(4)),
+            Key::DedupUsage(h, hash("s"), DeviceId(4)),
             "0000000000000102 00000003 08 73000000000000000000000000000000 00000004",
         ),
         (
@@ -180,7 +180,7 @@ fn layouts_are_frozen() {
 }
 
 #[test]
-fn malformed_keys_are_refused() {
+fn malformed_keys_are_rejected() {
     let entry = Key::Entry(HOME, "u", 9).encode();
     for end in 0..entry.len() {
         let key = Key::decode(Column::State, &entry[..end]);
@@ -236,7 +236,7 @@ impl Parts {
                 },
             ),
             14 => Key::Sender(h, hash(a), hash(b), self.device),
-            15 => Key::SenderUse(h, hash(a), self.device),
+            15 => Key::DedupUsage(h, hash(a), self.device),
             16 => Key::ReadMark(h, a, hash(b)),
             17 => Key::Receipt(h, a, self.number),
             18 => Key::ReceiptIndex(h, a, hash(b), self.status),
@@ -318,7 +318,7 @@ fn logical<'a>(key: &Key<'a>) -> Vec<Part<'a>> {
             ],
         ),
         Key::Sender(h, a, b, d) => state(h, 7, vec![U(a), U(b), N(d.0.into())]),
-        Key::SenderUse(h, a, d) => state(h, 8, vec![U(a), N(d.0.into())]),
+        Key::DedupUsage(h, a, d) => state(h, 8, vec![U(a), N(d.0.into())]),
         Key::ReadMark(h, a, b) => state(h, 9, vec![T(a), U(b)]),
         Key::Receipt(h, a, n) => state(h, 10, vec![T(a), N(n)]),
         Key::ReceiptIndex(h, a, b, s) => state(h, 11, vec![T(a), U(b), status(s)]),
@@ -367,7 +367,7 @@ fn parts() -> impl Strategy<Value = Parts> {
         Status::Delivered,
         Status::Read,
         Status::Expired,
-        Status::Refused,
+        Status::Rejected,
     ]);
     (
         0..KINDS,
@@ -474,7 +474,7 @@ proptest! {
                 here && matches!(key, Key::SentId(_, s)
                     if s.day == small && s.sender == hash(b) && s.device == device && s.part == n as u8)),
             (Column::State, senders(h), here && matches!(key, Key::Sender(..))),
-            (Column::State, sender_uses(h), here && matches!(key, Key::SenderUse(..))),
+            (Column::State, sender_uses(h), here && matches!(key, Key::DedupUsage(..))),
             (Column::State, receipts_of(h, a, n), here && matches!(key, Key::Receipt(_, u, rev) if u == a && rev > n)),
             (Column::State, outbox_of(h, ShardId(small), n),
                 here && matches!(key, Key::Outbox(_, d, number) if d.0 == small && number >= n)),

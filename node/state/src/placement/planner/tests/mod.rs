@@ -78,9 +78,9 @@ impl World {
         self.nodes.iter().find(|node| node.id == id).unwrap()
     }
 
-    fn set(&mut self, node: u32, standing: Standing) {
+    fn set(&mut self, node: u32, state: Standing) {
         let node = self.nodes.iter_mut().find(|n| n.id == id(node)).unwrap();
-        node.standing = standing;
+        node.standing = state;
     }
 
     fn finish(&mut self, at: usize) {
@@ -168,8 +168,8 @@ impl World {
             wrong += self.copies.saturating_sub(shard.copies.len());
             let nodes: Vec<NodeId> = shard.copies.iter().map(|copy| copy.1).collect();
             for node in &nodes {
-                let standing = self.node(*node).standing;
-                wrong += usize::from(matches!(standing, Standing::Lost | Standing::Leaving));
+                let state = self.node(*node).standing;
+                wrong += usize::from(matches!(state, Standing::Lost | Standing::Leaving));
                 // Summed over the copies, this is the sum of the squares.
                 let (in_outer, in_zone) = self.beside(nodes.iter(), *node);
                 outer_crowding += in_outer;
@@ -229,14 +229,14 @@ impl World {
                 .map(|copy| copy.1)
         };
         let from = source(planned);
-        let standing = from.map(|from| self.node(from).standing);
+        let state = from.map(|from| self.node(from).standing);
         let expected = match reason {
             Reason::Lost => Some(Standing::Lost),
             Reason::Copies => None,
             Reason::Leaving => Some(Standing::Leaving),
             Reason::Zones | Reason::Balance => Some(Standing::Serving),
         };
-        assert_eq!(standing, expected, "{}", what());
+        assert_eq!(state, expected, "{}", what());
         if from.is_some() && reason != Reason::Lost {
             let outgoing = under_way().filter(|other| source(other) == from);
             assert!(outgoing.count() < self.moves_per_node, "{}", what());
@@ -386,7 +386,7 @@ enum Event {
 }
 
 fn events() -> impl Strategy<Value = Vec<Event>> {
-    let standing = prop_oneof![
+    let node_state = prop_oneof![
         3 => Just(Standing::Serving),
         1 => Just(Standing::Drained),
         2 => Just(Standing::Leaving),
@@ -394,7 +394,7 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
     ];
     let event = prop_oneof![
         2 => (0_u8..9).prop_map(|zone| Event::Joins { zone }),
-        2 => (any::<usize>(), standing).prop_map(|(node, standing)| Event::Changes { node, standing }),
+        2 => (any::<usize>(), node_state).prop_map(|(node, node_state)| Event::Changes { node, standing: node_state }),
         1 => (any::<usize>(), 0..4_usize).prop_map(|(node, state)| Event::Takes {
             node,
             takes: state == 0,
@@ -473,10 +473,10 @@ proptest! {
             let nodes = world.nodes.len();
             match event {
                 Event::Joins { zone: at } => world.nodes.push(node(nodes as u32 + 1, zone(at))),
-                Event::Changes { node, standing } => {
+                Event::Changes { node, standing: state } => {
                     let node = &mut world.nodes[node % nodes];
                     if node.standing != Standing::Lost {
-                        node.standing = standing;
+                        node.standing = state;
                     }
                 }
                 Event::Takes { node, takes, contact } => {

@@ -92,10 +92,10 @@ fn held(world: &World, gone: impl Fn(&Node) -> bool) -> usize {
 }
 
 /// Loses or removes nodes, and checks that hardly more moves than what they held.
-fn without(world: &mut World, what: &str, standing: Standing, gone: impl Fn(&Node) -> bool) {
+fn without(world: &mut World, what: &str, state: Standing, gone: impl Fn(&Node) -> bool) {
     let least = held(world, &gone);
     for node in world.nodes.iter_mut().filter(|node| gone(node)) {
-        node.standing = standing;
+        node.standing = state;
     }
     let moves = settle_slowly(world, what);
     println!("  at least {least} moves were necessary");
