@@ -1,5 +1,6 @@
-// Builds the client library and the chat: `node build.mjs OUTPUT-DIRECTORY`. Nodes serve both, so that pages and programs get the
-// library that fits the cluster: `client.js` and `roost-chat.js` for pages, and `roost-client-VERSION.tgz` for npm.
+// Builds the SDK and the web app: `node build.mjs OUTPUT-DIRECTORY`. Nodes serve both, so clients
+// get the SDK version that matches the cluster: `client.js` and `roost-chat.js` for pages, and
+// `roost-client-VERSION.tgz` for npm.
 import { execFileSync } from 'node:child_process'
 import { createHash } from 'node:crypto'
 import { cpSync, mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
@@ -8,13 +9,14 @@ import { gzipSync } from 'node:zlib'
 import { build } from 'esbuild'
 import { buildElement } from './build_element.mjs'
 
-/** The most that the first visit loads: the page, the service worker, and all files that it keeps. */
+/** Size budget for the first visit: the page, the service worker and all precached files. */
 const FIRST_LOAD_BYTES_MAX = 200_000
 
 const [, , out = 'node_modules/.chat'] = process.argv
-const programs = join(import.meta.dirname, 'node_modules/.bin')
-const env = { ...process.env, PATH: `${programs}:${process.env.PATH}` }
-const run = (program, args, cwd = '.') => execFileSync(join(programs, program), args, { cwd, env, stdio: 'inherit' })
+const binDirectory = join(import.meta.dirname, 'node_modules/.bin')
+const env = { ...process.env, PATH: `${binDirectory}:${process.env.PATH}` }
+const run = (command, args, cwd = '.') =>
+  execFileSync(join(binDirectory, command), args, { cwd, env, stdio: 'inherit' })
 
 run('buf', ['generate'], 'client')
 for (const project of ['client/src/core', 'client', 'chat']) run('tsc', ['-p', project])
@@ -22,20 +24,40 @@ for (const project of ['client/src/core', 'client', 'chat']) run('tsc', ['-p', p
 rmSync(out, { recursive: true, force: true })
 mkdirSync(out, { recursive: true })
 const define = { 'process.env.NODE_ENV': '"production"', IS_ELEMENT: 'false' }
-const module = { bundle: true, minify: true, format: 'esm', target: 'es2022', conditions: ['source'], logLevel: 'warning', define }
+const module = {
+  bundle: true,
+  minify: true,
+  format: 'esm',
+  target: 'es2022',
+  conditions: ['source'],
+  logLevel: 'warning',
+  define,
+}
 await build({
   entryPoints: { main: 'chat/src/main.tsx' },
   outdir: out,
   ...module,
   splitting: true,
 })
-await build({ entryPoints: { main: 'chat/src/style/main.css' }, outdir: out, bundle: true, minify: true, logLevel: 'warning' })
-for (const file of ['index.html', 'dusk.svg', 'icon.svg', 'manifest.webmanifest']) cpSync(`chat/${file}`, join(out, file))
-const kept = readdirSync(out)
-const digest = (bytes) => createHash('sha256').update(bytes).digest('base64')
-const files = Object.fromEntries(kept.map((file) => [file.replace('index.html', ''), `sha256-${digest(readFileSync(join(out, file)))}`]))
 await build({
-  entryPoints: { worker: 'chat/src/worker.ts' },
+  entryPoints: { main: 'chat/src/style/main.css' },
+  outdir: out,
+  bundle: true,
+  minify: true,
+  logLevel: 'warning',
+})
+for (const file of ['index.html', 'dusk.svg', 'icon.svg', 'manifest.webmanifest'])
+  cpSync(`chat/${file}`, join(out, file))
+const precached = readdirSync(out)
+const digest = (bytes) => createHash('sha256').update(bytes).digest('base64')
+const files = Object.fromEntries(
+  precached.map((file) => [
+    file.replace('index.html', ''),
+    `sha256-${digest(readFileSync(join(out, file)))}`,
+  ]),
+)
+await build({
+  entryPoints: { worker: 'chat/src/cache_worker.ts' },
   outdir: out,
   bundle: true,
   minify: true,
@@ -43,24 +65,41 @@ await build({
   logLevel: 'warning',
 })
 await build({ entryPoints: { client: 'client/src/index.ts' }, outdir: out, ...module })
-await build({ entryPoints: { push: 'chat/src/push.ts' }, outdir: out, ...module, format: 'iife' })
+await build({
+  entryPoints: { push: 'chat/src/push_worker.ts' },
+  outdir: out,
+  ...module,
+  format: 'iife',
+})
 rmSync('client/dist', { recursive: true, force: true })
 run('tsc', ['-p', 'tsconfig.dist.json'], 'client')
-// Of these two dependencies, only a few functions are used.
-const inlined = ['client/dist/app_ids.js', 'client/dist/core/images.js']
-await build({ entryPoints: inlined, outdir: 'client/dist', allowOverwrite: true, bundle: true, format: 'esm', logLevel: 'warning' })
+// Inline two dependencies of which only a few functions are used.
+const inlined = ['client/dist/app_ids.js', 'client/dist/core/image_headers.js']
+await build({
+  entryPoints: inlined,
+  outdir: 'client/dist',
+  allowOverwrite: true,
+  bundle: true,
+  format: 'esm',
+  logLevel: 'warning',
+})
 await buildElement(join(out, 'roost-chat.js'))
 cpSync(join(out, 'roost-chat.js'), 'client/dist/roost-chat.js')
 cpSync('chat/src/element/roost-chat.d.ts', 'client/dist/roost-chat.d.ts')
-const packed = execFileSync('npm', ['pack', '--json', '--ignore-scripts', '--pack-destination', resolve(out)], { cwd: 'client', env })
-// A lockfile needs the name with the version, whose content stays the same after an upgrade or is gone.
+const packed = execFileSync(
+  'npm',
+  ['pack', '--json', '--ignore-scripts', '--pack-destination', resolve(out)],
+  { cwd: 'client', env },
+)
+// Lockfiles need the versioned name, which after an upgrade either has the same content or is gone.
 cpSync(join(out, JSON.parse(packed)[0].filename), join(out, 'roost-client.tgz'))
 
 let bytes = 0
 for (const file of readdirSync(out).filter((file) => !file.endsWith('.tgz'))) {
   const compressed = gzipSync(readFileSync(join(out, file)), { level: 9 })
   writeFileSync(join(out, `${file}.gz`), compressed)
-  if (kept.includes(file) || file === 'worker.js') bytes += compressed.length
+  if (precached.includes(file) || file === 'worker.js') bytes += compressed.length
 }
-console.log(`${out}: ${Math.round(bytes / 1000)} KB compressed for the chat`)
-if (bytes > FIRST_LOAD_BYTES_MAX) throw new Error(`the first load may have at most ${FIRST_LOAD_BYTES_MAX / 1000} KB`)
+console.log(`${out}: ${Math.round(bytes / 1000)} KB compressed on first load`)
+if (bytes > FIRST_LOAD_BYTES_MAX)
+  throw new Error(`the first load must not exceed ${FIRST_LOAD_BYTES_MAX / 1000} KB`)

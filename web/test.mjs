@@ -1,11 +1,14 @@
-// Bundles the tests of the client and runs them: `npm test`.
+// Checks formatting and lints, then bundles and runs the SDK's tests: `npm test`.
 import { spawnSync } from 'node:child_process'
 import { readdirSync, rmSync } from 'node:fs'
 import { build } from 'esbuild'
 
+const lint = spawnSync('node_modules/.bin/biome', ['ci'], { stdio: 'inherit' })
+if (lint.status !== 0) process.exit(lint.status ?? 1)
+
 const directory = 'client/tests'
 const entries = readdirSync(directory).filter((file) => file.endsWith('.test.ts'))
-// Node.js skips test files below node_modules.
+// Node.js skips test files under node_modules.
 const outdir = 'bundled-tests'
 rmSync(outdir, { recursive: true, force: true })
 await build({
@@ -20,5 +23,7 @@ await build({
   logLevel: 'warning',
 })
 const files = entries.map((file) => `${outdir}/${file.replace(/\.ts$/, '.mjs')}`)
-const { status } = spawnSync(process.execPath, ['--enable-source-maps', '--test', ...files], { stdio: 'inherit' })
+const { status } = spawnSync(process.execPath, ['--enable-source-maps', '--test', ...files], {
+  stdio: 'inherit',
+})
 process.exit(status ?? 1)

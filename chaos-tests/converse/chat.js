@@ -1,10 +1,10 @@
-// An XMPP client that was not written for Roost, over WebSocket. The address of the page ends with #PHONE/PASSWORD.
+// Converse.js, a third-party XMPP client, over WebSocket. The page URL ends with #PHONE/PASSWORD.
 
 import './converse/converse.min.js';
 
 const [user, password] = decodeURIComponent(location.hash.slice(1)).split('/');
 
-// Asks whom to write to, if there is no chat yet.
+// Opens the new chat dialog if there are no chats yet.
 const FIRST_CHAT = 'roost-first-chat';
 converse.plugins.add(FIRST_CHAT, {
   initialize() {
@@ -15,11 +15,11 @@ converse.plugins.add(FIRST_CHAT, {
         api.modal.show('converse-new-chat-modal', { model: new converse.env.Model() });
       }
     });
-    // A first message from somebody else opens its chat instead.
+    // An incoming first message opens its chat instead.
     api.listen.on('chatBoxInitialized', (chat) => {
-      const question = api.modal.get('converse-new-chat-modal')?.modal;
-      if (question) {
-        question.hide();
+      const modal = api.modal.get('converse-new-chat-modal')?.modal;
+      if (modal) {
+        modal.hide();
         chat.maybeShow(true);
       }
     });

@@ -1,28 +1,30 @@
-// Two people talk with Converse.js in two windows of a browser, first with each other and then in a group. They send each other photographs.
+// Two users chat with Converse.js in two browser windows, first directly and then in a group, and
+// exchange photos.
 //
-// usage: two_people.mjs URL PHONE/PASSWORD PHONE/PASSWORD PHOTO [DIRECTORY for screenshots]
+// Usage: two_people.mjs URL PHONE/PASSWORD PHONE/PASSWORD PHOTO [SCREENSHOT_DIRECTORY]
 //
-// The caller answers on standard input: "group" after the line "make a group" on standard output, once both people are members of one and
-// somebody has sent a photograph there and asked for cake; and "restarted" after the line "restart the node", once both are connected again.
+// The caller responds on stdin. After "make a group" on stdout, it writes "group" once both users
+// are in a group in which a third member has sent a photo and asked about cake. After "restart the
+// node", it writes "restarted" once both have reconnected.
 
 import { createRequire } from 'node:module';
 import { createInterface } from 'node:readline';
 import path from 'node:path';
 
-// The packages lie in another directory than this file.
+// The packages are installed in a different directory.
 const require = createRequire(path.join(process.env.ROOST_MODULES, 'package.json'));
 const puppeteer = require('puppeteer-core');
 
 const [url, annsLogin, bobsLogin, photo, screenshots] = process.argv.slice(2);
 const [ann, bob] = [annsLogin, bobsLogin].map((login) => login.split('/')[0]);
-const PATIENCE = { timeout: 30_000 };
+const WAIT_OPTIONS = { timeout: 30_000 };
 
-const answers = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
-async function answer(begin) {
+const stdinLines = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
+async function readResponse(prefix) {
   for (;;) {
-    const { value, done } = await answers.next();
-    if (done) throw new Error(`no answer "${begin}"`);
-    if (value.startsWith(begin)) return value.slice(begin.length).trim();
+    const { value, done } = await stdinLines.next();
+    if (done) throw new Error(`stdin closed before "${prefix}"`);
+    if (value.startsWith(prefix)) return value.slice(prefix.length).trim();
   }
 }
 
@@ -33,138 +35,139 @@ const browser = await puppeteer.launch({
 });
 
 async function logIn(login) {
-  const window = await (await browser.createBrowserContext()).newPage();
-  window.setDefaultTimeout(PATIENCE.timeout);
-  window.on('pageerror', (error) => console.log(`${login.split('/')[0]}: ${error}`));
-  await window.goto(`${url}/#${encodeURIComponent(login)}`);
-  await window.waitForSelector('converse-new-chat-modal input[name="jid"]', { visible: true });
-  return window;
+  const page = await (await browser.createBrowserContext()).newPage();
+  page.setDefaultTimeout(WAIT_OPTIONS.timeout);
+  page.on('pageerror', (error) => console.log(`${login.split('/')[0]}: ${error}`));
+  await page.goto(`${url}/#${encodeURIComponent(login)}`);
+  await page.waitForSelector('converse-new-chat-modal input[name="jid"]', { visible: true });
+  return page;
 }
 
-const shows = (window, text) =>
-  window.waitForFunction(
-    (text) => [...document.querySelectorAll('.chat-msg__text')].some((shown) => shown.textContent.includes(text)),
-    PATIENCE,
+const waitForText = (page, text) =>
+  page.waitForFunction(
+    (text) => [...document.querySelectorAll('.chat-msg__text')].some((element) => element.textContent.includes(text)),
+    WAIT_OPTIONS,
     text,
   );
 
-async function say(window, text) {
-  await window.type('textarea.chat-textarea', text);
-  await window.keyboard.press('Enter');
+async function sendText(page, text) {
+  await page.type('textarea.chat-textarea', text);
+  await page.keyboard.press('Enter');
 }
 
-// Sends the photograph in the open chat.
-async function sendPhoto(window) {
-  const input = await window.waitForSelector('input.fileupload', PATIENCE);
+// Sends the photo in the open chat.
+async function sendPhoto(page) {
+  const input = await page.waitForSelector('input.fileupload', WAIT_OPTIONS);
   await input.uploadFile(photo);
 }
 
-// Waits until the open chat shows this number of photographs.
-const showsPhotos = (window, count) =>
-  window.waitForFunction(
+// Waits until the open chat shows `count` photos.
+const waitForPhotos = (page, count) =>
+  page.waitForFunction(
     (count) => {
       const images = [...document.querySelectorAll('img.chat-image')];
       return images.filter((image) => image.naturalWidth > 100 && image.checkVisibility()).length === count;
     },
-    PATIENCE,
+    WAIT_OPTIONS,
     count,
   );
 
-// Waits until no notification covers the chat, if screenshots are taken.
-async function quiet(window) {
-  if (screenshots) await window.waitForFunction(() => !document.querySelector('converse-toast'), PATIENCE);
+// When taking screenshots, waits until no toast covers the chat.
+async function waitForToasts(page) {
+  if (screenshots) await page.waitForFunction(() => !document.querySelector('converse-toast'), WAIT_OPTIONS);
 }
 
-async function screenshot(window, name) {
-  if (screenshots) await window.screenshot({ path: path.join(screenshots, `${name}.png`) });
+async function screenshot(page, name) {
+  if (screenshots) await page.screenshot({ path: path.join(screenshots, `${name}.png`) });
 }
 
 process.on('uncaughtException', async (error) => {
   console.error(error);
   try {
-    for (const [number, window] of (await browser.pages()).entries()) await screenshot(window, `failed-${number}`);
+    for (const [number, page] of (await browser.pages()).entries()) await screenshot(page, `failed-${number}`);
   } finally {
     process.exit(1);
   }
 });
 
-const named = (window, name) =>
-  window.waitForFunction(
+const waitForChatTitle = (page, name) =>
+  page.waitForFunction(
     (name) => document.querySelector('.chat-head')?.textContent.includes(name),
-    PATIENCE,
+    WAIT_OPTIONS,
     name,
   );
 
-const [anns, bobs] = [await logIn(annsLogin), await logIn(bobsLogin)];
-await anns.type('converse-new-chat-modal input[name="jid"]', bob);
-await anns.keyboard.press('Enter');
-await anns.waitForSelector('textarea.chat-textarea', { visible: true });
-await say(anns, 'Good morning! Is this thing on?');
-await shows(bobs, 'Good morning!');
-await anns.waitForSelector('.chat-msg__receipt', PATIENCE);
-await say(bobs, 'It is. Nothing gets lost here.');
-await shows(anns, 'Nothing gets lost');
-await named(anns, 'Bob');
-await named(bobs, 'Ann');
+const [annPage, bobPage] = [await logIn(annsLogin), await logIn(bobsLogin)];
+await annPage.type('converse-new-chat-modal input[name="jid"]', bob);
+await annPage.keyboard.press('Enter');
+await annPage.waitForSelector('textarea.chat-textarea', { visible: true });
+await sendText(annPage, 'Good morning! Is this thing on?');
+await waitForText(bobPage, 'Good morning!');
+await annPage.waitForSelector('.chat-msg__receipt', WAIT_OPTIONS);
+await sendText(bobPage, 'It is. Nothing gets lost here.');
+await waitForText(annPage, 'Nothing gets lost');
+await waitForChatTitle(annPage, 'Bob');
+await waitForChatTitle(bobPage, 'Ann');
 // Finds and clicks in one step, because Converse may replace the button at any time.
-function press(window, button) {
+function press(page, button) {
   const click = (button) => [document.querySelector(button)].some((found) => found && (found.click(), true));
-  return window.waitForFunction(click, { ...PATIENCE, polling: 100 }, button);
+  return page.waitForFunction(click, { ...WAIT_OPTIONS, polling: 100 }, button);
 }
-async function submitDialog(window) {
-  await press(window, '.modal.show .converse-form [type="submit"]');
-  // A dialog that is submitted while it fades in stays open, and would take the keyboard's input.
+async function submitDialog(page) {
+  await press(page, '.modal.show .converse-form [type="submit"]');
+  // A dialog submitted while it fades in stays open and would capture keyboard input.
   const close = () => {
     document.querySelector('.modal.show [data-bs-dismiss="modal"], .modal.show .btn-secondary')?.click();
     return !document.querySelector('.modal.show, .modal-backdrop');
   };
-  await window.waitForFunction(close, { ...PATIENCE, polling: 100 });
+  await page.waitForFunction(close, { ...WAIT_OPTIONS, polling: 100 });
 }
-const seesOnline = (window, phone) =>
-  window.waitForSelector(`.open-chat[data-jid^="${phone}@"] .contact-name--online`, PATIENCE);
-// They add each other as contacts. Both dialogs open first, because Ann's request removes Bob's button.
-for (const window of [anns, bobs]) await press(window, 'converse-contact-approval-alert .btn-success');
-for (const window of [anns, bobs]) await submitDialog(window);
-await seesOnline(anns, bob);
-await seesOnline(bobs, ann);
-await sendPhoto(anns);
-await showsPhotos(anns, 1);
-await showsPhotos(bobs, 1);
-await say(bobs, 'I want one, too.');
-await shows(anns, 'I want one');
-await quiet(bobs);
-await screenshot(bobs, 'chat');
+const waitForOnline = (page, phone) =>
+  page.waitForSelector(`.open-chat[data-jid^="${phone}@"] .contact-name--online`, WAIT_OPTIONS);
+// They add each other as contacts. Both dialogs open first, because Ann's request removes Bob's
+// button.
+for (const page of [annPage, bobPage]) await press(page, 'converse-contact-approval-alert .btn-success');
+for (const page of [annPage, bobPage]) await submitDialog(page);
+await waitForOnline(annPage, bob);
+await waitForOnline(bobPage, ann);
+await sendPhoto(annPage);
+await waitForPhotos(annPage, 1);
+await waitForPhotos(bobPage, 1);
+await sendText(bobPage, 'I want one, too.');
+await waitForText(annPage, 'I want one');
+await waitForToasts(bobPage);
+await screenshot(bobPage, 'chat');
 console.log('they talk');
 
 console.log('make a group');
-await answer('group');
-for (const window of [anns, bobs]) {
-  await window.waitForSelector('.open-room', PATIENCE);
-  await window.$eval('.open-room', (room) => room.click());
-  await shows(window, 'cake');
-  await showsPhotos(window, 1);
+await readResponse('group');
+for (const page of [annPage, bobPage]) {
+  await page.waitForSelector('.open-room', WAIT_OPTIONS);
+  await page.$eval('.open-room', (room) => room.click());
+  await waitForText(page, 'cake');
+  await waitForPhotos(page, 1);
 }
-await anns.waitForSelector('converse-muc textarea.chat-textarea', { visible: true });
-await say(anns, 'I do, with plums.');
-await shows(bobs, 'with plums');
-await shows(anns, 'with plums');
-await quiet(bobs);
-await screenshot(bobs, 'group');
-await sendPhoto(anns);
-await showsPhotos(bobs, 2);
-for (const [window, phone] of [[anns, bob], [bobs, ann]]) {
-  await window.$eval(`.open-chat[data-jid^="${phone}@"]`, (chat) => chat.click());
+await annPage.waitForSelector('converse-muc textarea.chat-textarea', { visible: true });
+await sendText(annPage, 'I do, with plums.');
+await waitForText(bobPage, 'with plums');
+await waitForText(annPage, 'with plums');
+await waitForToasts(bobPage);
+await screenshot(bobPage, 'group');
+await sendPhoto(annPage);
+await waitForPhotos(bobPage, 2);
+for (const [page, phone] of [[annPage, bob], [bobPage, ann]]) {
+  await page.$eval(`.open-chat[data-jid^="${phone}@"]`, (chat) => chat.click());
 }
 
-// Converse.js stores messages a moment after it has shown them.
-await bobs.waitForFunction(() => Object.values(sessionStorage).some((value) => value.includes('Good morning!')), PATIENCE);
-await bobs.reload();
-await shows(bobs, 'Good morning!');
+// Converse.js stores messages shortly after displaying them.
+await bobPage.waitForFunction(() => Object.values(sessionStorage).some((value) => value.includes('Good morning!')), WAIT_OPTIONS);
+await bobPage.reload();
+await waitForText(bobPage, 'Good morning!');
 console.log('restart the node');
-await answer('restarted');
-await say(anns, 'Still there?');
-await shows(bobs, 'Still there?');
+await readResponse('restarted');
+await sendText(annPage, 'Still there?');
+await waitForText(bobPage, 'Still there?');
 console.log('they still talk');
 await browser.close();
-// The caller keeps standard input open.
+// The caller keeps stdin open.
 process.exit(0);

@@ -1,27 +1,29 @@
-// One person with two tabs and two devices: devices.mjs URL PHONE PHONE
+// biome-ignore-all lint/performance/useDomNodeTextContent: only visible text should match
 
-import { annAndBob, Person, play } from './people.mjs'
+// One user with two tabs and two devices. Usage: devices.mjs URL PHONE PHONE
+
+import { runTest, signUpAnnAndBob, TestUser } from './app_driver.mjs'
 
 const [, , url] = process.argv
 
-/** Everything that Ann and Bob have written, in order. */
-const all = []
+/** All messages that Ann and Bob have sent, in order. */
+const transcript = []
 
-/** One person writes, and the other one has read it. */
-async function tell(person, text) {
-  await person.say(text)
-  await person.ticks(text, 'Read')
-  all.push(text)
+/** Sends a text and waits until the other user has read it. */
+async function sendAndAwaitRead(user, text) {
+  await user.sendText(text)
+  await user.waitForStatus(text, 'Read')
+  transcript.push(text)
 }
 
 async function backButton(bob) {
-  const showsChats = () => bob.page.waitForSelector('.chats', { visible: true })
+  const showsChats = () => bob.page.waitForSelector('.chat-list', { visible: true })
   await bob.page.goBack()
   await showsChats()
-  await bob.checkAccess()
+  await bob.checkAccessibility()
   await bob.page.goForward()
-  // The arrow of the app and the button of the browser go the same way.
-  await bob.press('About the chat')
+  // The app's back arrow and the browser's back button stay consistent.
+  await bob.press('Chat info')
   await bob.press('Back')
   await bob.page.waitForSelector('textarea', { visible: true })
   await bob.page.goBack()
@@ -30,73 +32,77 @@ async function backButton(bob) {
 }
 
 async function twoTabs(first, bob) {
-  const second = await first.anotherTab()
-  await tell(second, 'from the second tab')
-  await tell(bob, 'to both tabs')
-  await first.has(all)
+  const second = await first.openTab()
+  await sendAndAwaitRead(second, 'from the second tab')
+  await sendAndAwaitRead(bob, 'to both tabs')
+  await first.expectTranscript(transcript)
 
-  // The browser stops the first tab, which holds the session, while Ann looks at the second one.
+  // The browser freezes the first tab, which is the leader, while Ann uses the second.
   const browser = await first.page.createCDPSession()
   await browser.send('Page.setWebLifecycleState', { state: 'frozen' })
-  await tell(second, 'while a tab is stopped')
-  await tell(bob, 'to the tab that runs')
+  await sendAndAwaitRead(second, 'while a tab is stopped')
+  await sendAndAwaitRead(bob, 'to the tab that runs')
   await browser.send('Page.setWebLifecycleState', { state: 'active' })
   await first.page.bringToFront()
-  await tell(first, 'from the tab that woke up')
-  for (const person of [first, second, bob]) await person.has(all)
+  await sendAndAwaitRead(first, 'from the tab that woke up')
+  for (const user of [first, second, bob]) await user.expectTranscript(transcript)
   await second.page.close()
 }
 
 async function secondDevice(ann, bob) {
-  const laptop = await Person.arrive('Ann', ann.phone, url)
-  await laptop.checkAccess()
+  const laptop = await TestUser.launch('Ann', ann.phone, url)
+  await laptop.checkAccessibility()
   await laptop.press('Yes, add this browser Your other devices stay signed in.')
   await laptop.fill('Phone number', ann.phone)
   await laptop.fill('Code', await ann.linkCode())
-  await laptop.checkAccess()
+  await laptop.checkAccessibility()
   await laptop.press('Continue')
   await laptop.page.waitForSelector('.search')
-  await ann.sees('was added')
+  await ann.waitForText('was added')
 
-  // Both devices count the message, until one of them shows it.
-  const from = all.length
-  await bob.say('to both devices')
-  all.push('to both devices')
-  const isUnread = (wanted) => [...document.querySelectorAll('.chat.new')].some((chat) => chat.innerText.includes('to both devices')) === wanted
+  // Both devices count the message as unread until one of them displays it.
+  const from = transcript.length
+  await bob.sendText('to both devices')
+  transcript.push('to both devices')
+  const isUnread = (expected) =>
+    [...document.querySelectorAll('.chat-item.unread')].some((chat) =>
+      chat.innerText.includes('to both devices'),
+    ) === expected
   for (const device of [ann, laptop]) await device.until(isUnread, true)
-  await laptop.open('to both devices')
-  await bob.ticks('to both devices', 'Read')
+  await laptop.openChat('to both devices')
+  await bob.waitForStatus('to both devices', 'Read')
   await ann.until(isUnread, false)
-  await tell(laptop, 'from the laptop')
-  await laptop.has(all.slice(from))
+  await sendAndAwaitRead(laptop, 'from the laptop')
+  await laptop.expectTranscript(transcript.slice(from))
   return laptop
 }
 
 async function signOut(laptop, ann) {
   await laptop.page.setOfflineMode(true)
-  await laptop.say('the last one')
-  all.push('the last one')
+  await laptop.sendText('the last one')
+  transcript.push('the last one')
   await laptop.press('Settings and account')
-  await laptop.checkAccess()
+  await laptop.checkAccessibility()
   await laptop.press('Sign out')
-  await laptop.sees('1 message is not sent yet')
-  await laptop.checkAccess()
+  await laptop.waitForText('1 message has not been sent yet')
+  await laptop.checkAccessibility()
   await laptop.press('Stay signed in')
   await laptop.page.setOfflineMode(false)
-  await ann.sees('the last one')
+  await ann.waitForText('the last one')
 
-  const other = await laptop.anotherTab()
+  const other = await laptop.openTab()
   await other.press('Sign out')
-  await other.sees('the only copy')
-  await other.press('Delete the chats and sign out')
-  for (const tab of [other, laptop]) await tab.sees('Do you use Roost on another device?')
+  await other.waitForText('the only copy')
+  await other.press('Delete chats and sign out')
+  for (const tab of [other, laptop]) await tab.waitForText('Do you use Roost on another device?')
   await other.until(isErased)
-  await ann.sees('was removed')
+  await ann.waitForText('was removed')
 }
 
-/** Whether this browser keeps nothing but the addresses of the nodes. */
+/** Whether this browser stores nothing but the node URLs. */
 async function isErased() {
-  const result = (request) => new Promise((resolve) => (request.onsuccess = () => resolve(request.result)))
+  const result = (request) =>
+    new Promise((resolve) => (request.onsuccess = () => resolve(request.result)))
   const database = await result(indexedDB.open('roost'))
   for (const table of database.objectStoreNames) {
     const keys = await result(database.transaction(table).objectStore(table).getAllKeys())
@@ -105,25 +111,26 @@ async function isErased() {
   return true
 }
 
-await play(async () => {
-  const [ann, bob] = await annAndBob()
-  await ann.find(bob.phone)
-  // Faster than the browser stores them.
+await runTest(async () => {
+  const [ann, bob] = await signUpAnnAndBob()
+  await ann.startChat(bob.phone)
+  // Type faster than the browser can store the messages.
   await ann.page.locator('textarea').click()
   await ann.page.keyboard.type('1\n2\n3\nfour\n')
-  all.push('1', '2', '3', 'four')
+  transcript.push('1', '2', '3', 'four')
   await bob.accept('four')
-  await bob.has(all)
+  await bob.expectTranscript(transcript)
 
   await backButton(bob)
   await twoTabs(ann, bob)
   await signOut(await secondDevice(ann, bob), ann)
-  await ann.open('the last one')
-  for (const person of [ann, bob]) await person.has(all)
+  await ann.openChat('the last one')
+  for (const user of [ann, bob]) await user.expectTranscript(transcript)
 
   await bob.press('Back to chats')
-  for (const words of ['Settings and account', 'Delete the account', 'Continue', 'Delete for ever']) await bob.press(words)
-  await bob.sees('Do you use Roost on another device?')
-  await ann.say('Are you there?')
-  await ann.sees('Not sent: nobody here has this number')
+  for (const label of ['Settings and account', 'Delete account', 'Continue', 'Delete permanently'])
+    await bob.press(label)
+  await bob.waitForText('Do you use Roost on another device?')
+  await ann.sendText('Are you there?')
+  await ann.waitForText('Not sent: this number is not registered')
 })

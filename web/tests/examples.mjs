@@ -1,19 +1,21 @@
-// The examples of docs/WEB.md run exactly as printed: examples.mjs URL PHONE PHONE DIRECTORY
+// biome-ignore-all lint/performance/useDomNodeTextContent: only visible text should match
+
+// Runs the examples in docs/WEB.md verbatim. Usage: examples.mjs URL PHONE PHONE DIRECTORY
 //
-// DIRECTORY is what the node at URL serves.
+// DIRECTORY is the static directory of the node at URL.
 
 import assert from 'node:assert/strict'
 import { spawn, spawnSync } from 'node:child_process'
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import path from 'node:path'
-import { annAndBob, play } from './people.mjs'
+import { runTest, signUpAnnAndBob } from './app_driver.mjs'
 
 const [, , url, , , served] = process.argv
 const page = readFileSync(path.join(import.meta.dirname, '../../docs/WEB.md'), 'utf8')
 
-/** The block of code that follows the file's name. */
-function printed(file) {
+/** Returns the code block that follows the file's name. */
+function exampleSource(file) {
   const [, code] = new RegExp(`\`${file}\`[^\`]*\n\`\`\`\\w+\n(.*?)\`\`\``, 's').exec(page) ?? []
   assert.ok(code, `docs/WEB.md has no ${file}`)
   return code
@@ -26,29 +28,36 @@ process.on('exit', () => {
   rmSync(home, { recursive: true, maxRetries: 3 })
 })
 
-const codeOf = async (person) => (await person.linkCode()).replaceAll(' ', '')
+const linkCodeFor = async (user) => (await user.linkCode()).replaceAll(' ', '')
 
-await play(async () => {
-  const [ann, bob] = await annAndBob()
+await runTest(async () => {
+  const [ann, bob] = await signUpAnnAndBob()
 
-  writeFileSync(path.join(home, 'bot.mjs'), printed('bot.mjs'))
+  writeFileSync(path.join(home, 'bot.mjs'), exampleSource('bot.mjs'))
   const [archive] = /roost-client-\d\S+\.tgz/.exec(page)
   const install = ['install', '--no-audit', '--no-fund', '--prefix', home, `${url}/${archive}`]
   assert.equal(spawnSync('npm', install, { stdio: ['ignore', 'ignore', 'inherit'] }).status, 0)
-  bot = spawn('node', ['bot.mjs', url, ann.phone, await codeOf(ann)], { cwd: home, stdio: ['ignore', 'inherit', 'inherit'] })
+  bot = spawn('node', ['bot.mjs', url, ann.phone, await linkCodeFor(ann)], {
+    cwd: home,
+    stdio: ['ignore', 'inherit', 'inherit'],
+  })
 
-  for (const file of ['page.html', 'page.js']) writeFileSync(path.join(served, file), printed(file))
-  const code = await codeOf(bob)
-  const window = await bob.page.browserContext().newPage()
-  window.on('dialog', (dialog) => (console.error(dialog.message()), dialog.accept()))
-  await window.goto(`${url}/page.html`)
-  await window.locator('[name="user"]').fill(bob.phone)
-  await window.locator('[name="code"]').fill(code)
-  await window.locator('#start button').click()
-  await window.locator('[name="to"]').fill(ann.phone)
-  await window.locator('[name="text"]').fill('Good morning')
-  await window.locator('#write button').click()
-  await window.waitForFunction(() => document.body.innerText.includes('You said: Good morning'))
-  const lines = await window.$$eval('li', (all) => all.map((each) => each.textContent.trim()))
+  for (const file of ['page.html', 'page.js'])
+    writeFileSync(path.join(served, file), exampleSource(file))
+  const code = await linkCodeFor(bob)
+  const tab = await bob.page.browserContext().newPage()
+  tab.on('dialog', (dialog) => {
+    console.error(dialog.message())
+    return dialog.accept()
+  })
+  await tab.goto(`${url}/page.html`)
+  await tab.locator('[name="user"]').fill(bob.phone)
+  await tab.locator('[name="code"]').fill(code)
+  await tab.locator('#login button').click()
+  await tab.locator('[name="to"]').fill(ann.phone)
+  await tab.locator('[name="text"]').fill('Good morning')
+  await tab.locator('#composer button').click()
+  await tab.waitForFunction(() => document.body.innerText.includes('You said: Good morning'))
+  const lines = await tab.$$eval('li', (all) => all.map((element) => element.textContent.trim()))
   assert.equal(lines.length, 2, lines.join('; '))
 })

@@ -1,71 +1,79 @@
-// Two people and a group: group.mjs URL PHONE PHONE PHOTO
+// Two users in a group. Usage: group.mjs URL PHONE PHONE PHOTO
 
 import assert from 'node:assert/strict'
-import { annAndBob, play } from './people.mjs'
+import { runTest, signUpAnnAndBob } from './app_driver.mjs'
 
 const photo = process.argv[5]
 
-await play(async () => {
-  const [ann, bob] = await annAndBob()
-  await ann.find(bob.phone)
-  await ann.say('Shall we make a group?')
-  await ann.sees('Bob')
+await runTest(async () => {
+  const [ann, bob] = await signUpAnnAndBob()
+  await ann.startChat(bob.phone)
+  await ann.sendText('Shall we make a group?')
+  await ann.waitForText('Bob')
 
   await ann.press('New chat')
   await ann.press('New group')
-  await ann.fill('Name of the group', 'Kitchen table')
+  await ann.fill('Group name', 'Kitchen table')
   await ann.page.locator('.row .check').click()
-  await ann.checkAccess()
+  await ann.checkAccessibility()
   await ann.press('Create a group of 2')
-  await ann.sees('Bob, you')
-  await ann.say('Welcome')
+  await ann.waitForText('Bob, you')
+  await ann.sendText('Welcome')
   await bob.accept('Kitchen table')
-  await ann.ticks('Welcome', 'Read')
-  await ann.choose('Welcome', 'Who has it')
+  await ann.waitForStatus('Welcome', 'Read')
+  await ann.selectFromMenu('Welcome', 'Message info')
   await ann.page.waitForSelector('section[aria-label="Read"] ::-p-text(Bob)')
 
   await bob.attach(photo, 'Who wants one?')
-  await bob.ticks('Who wants one?', 'Read')
-  const [[sent], [seen]] = [await bob.pictures(1), await ann.pictures(1)]
-  assert.equal(seen.bytes, sent.bytes)
+  await bob.waitForStatus('Who wants one?', 'Read')
+  const [[uploaded], [downloaded]] = [await bob.storedImages(1), await ann.storedImages(1)]
+  assert.equal(downloaded.bytes, uploaded.bytes)
 
-  // A reaction, a reply, an edit and a deletion. The draft is there again after the edit.
-  await bob.choose('Welcome', '👍')
-  await ann.sees('👍')
-  await ann.choose('Who wants one?', 'Reply')
-  await ann.say('Me')
-  await ann.ticks('Me', 'Read')
+  // A reaction, a reply, an edit and a deletion. The draft is restored after the edit.
+  await bob.selectFromMenu('Welcome', '👍')
+  await ann.waitForText('👍')
+  await ann.selectFromMenu('Who wants one?', 'Reply')
+  await ann.sendText('Me')
+  await ann.waitForStatus('Me', 'Read')
   await bob.page.waitForSelector('.bubble .quote ::-p-text(Who wants one?)')
   await ann.page.keyboard.type('Without sugar')
-  await ann.choose('Welcome', 'Edit')
-  await ann.say(', Bob')
-  await bob.sees('Welcome, Bob')
+  await ann.selectFromMenu('Welcome', 'Edit')
+  await ann.sendText(', Bob')
+  await bob.waitForText('Welcome, Bob')
   await ann.until(() => document.querySelector('textarea').value === 'Without sugar')
-  await ann.say('!')
-  await ann.ticks('Without sugar!', 'Read')
-  await ann.choose('Without sugar!', 'Delete')
-  await ann.press('Delete for everybody')
-  await ann.has(['Welcome, Bob', 'Who wants one?', 'Me', 'You deleted this message'])
-  await bob.has(['Welcome, Bob', 'Who wants one?', 'Me', 'This message was deleted'])
-  await ann.checkAccess()
+  await ann.sendText('!')
+  await ann.waitForStatus('Without sugar!', 'Read')
+  await ann.selectFromMenu('Without sugar!', 'Delete')
+  await ann.press('Delete for everyone')
+  await ann.expectTranscript(['Welcome, Bob', 'Who wants one?', 'Me', 'You deleted this message'])
+  await bob.expectTranscript(['Welcome, Bob', 'Who wants one?', 'Me', 'This message was deleted'])
+  await ann.checkAccessibility()
 
-  // The owner deletes the message of a member.
-  await ann.choose('Who wants one?', 'Delete')
-  await ann.press('Delete for everybody')
-  await bob.until(() => document.querySelectorAll('.bubble > .gone').length === 2)
-  await bob.has(['Welcome, Bob', 'This message was deleted', 'Me', 'This message was deleted'])
+  // The owner deletes a member's message.
+  await ann.selectFromMenu('Who wants one?', 'Delete')
+  await ann.press('Delete for everyone')
+  await bob.until(() => document.querySelectorAll('.bubble > .tombstone').length === 2)
+  await bob.expectTranscript([
+    'Welcome, Bob',
+    'This message was deleted',
+    'Me',
+    'This message was deleted',
+  ])
 
-  await bob.press('About the group')
-  await bob.press('Leave the group')
+  await bob.press('Group info')
+  await bob.press('Leave group')
   await bob.press('Leave')
-  await ann.sees('Bob left')
+  await ann.waitForText('Bob left')
 
-  // Bob comes back with an invitation.
-  await ann.press('About the group')
-  await ann.press('Invite with a link An older link stops working')
-  const link = await ann.page.locator('.card .foot').map((shown) => shown.textContent).wait()
-  await ann.checkAccess()
+  // Bob rejoins through an invite link.
+  await ann.press('Group info')
+  await ann.press('Invite via link Any previous link will stop working')
+  const link = await ann.page
+    .locator('.card .footnote')
+    .map((shown) => shown.textContent)
+    .wait()
+  await ann.checkAccessibility()
   await bob.page.goto(link)
-  await bob.press('Join the group')
-  await ann.sees('Bob joined')
+  await bob.press('Join group')
+  await ann.waitForText('Bob joined')
 })

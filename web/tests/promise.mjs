@@ -1,57 +1,57 @@
-// A text that is written is never lost, and neither is a picture: usage: promise.mjs URL PHONE PHONE PHOTO
+// Sent texts and images are never lost. Usage: promise.mjs URL PHONE PHONE PHOTO
 //
-// The photograph is stored on its side, and says where it was taken.
+// PHOTO has an EXIF rotation and GPS metadata.
 //
-// The caller also answers "killed" when the node at URL is dead after the line "kill the node" on standard output, and "started" when it is
-// back after the line "start the node".
+// After "kill the node" on stdout, the caller writes "killed" once the node at URL is down. After
+// "start the node", it writes "started" once the node is back.
 
 import assert from 'node:assert/strict'
-import { annAndBob, answer, play } from './people.mjs'
+import { readResponse, runTest, signUpAnnAndBob } from './app_driver.mjs'
 
 const photo = process.argv[5]
 
-await play(async () => {
-  const [ann, bob] = await annAndBob()
-  // A number as people write it at home.
-  await ann.find(bob.phone.replace(/^\+49(\d{3})(\d+)$/, '0$1 / $2'))
-  await ann.say('one')
-  await ann.ticks('one', 'Delivered')
+await runTest(async () => {
+  const [ann, bob] = await signUpAnnAndBob()
+  // A phone number in national format.
+  await ann.startChat(bob.phone.replace(/^\+49(\d{3})(\d+)$/, '0$1 / $2'))
+  await ann.sendText('one')
+  await ann.waitForStatus('one', 'Delivered')
   await bob.accept('one')
-  await ann.ticks('one', 'Read')
+  await ann.waitForStatus('one', 'Read')
 
-  // The node that both are connected to dies. Ann writes, and opens the page again at once.
+  // Kill the node that both are connected to. Ann sends a message and immediately reloads.
   console.log('kill the node')
-  await answer('killed')
-  await ann.say('two')
+  await readResponse('killed')
+  await ann.sendText('two')
   await ann.page.reload()
-  await ann.ticks('two', 'Read')
-  await bob.say('three')
-  await ann.sees('three')
-  // Both have written, so each sees that the other one is there.
-  await ann.sees('online')
+  await ann.waitForStatus('two', 'Read')
+  await bob.sendText('three')
+  await ann.waitForText('three')
+  // Both have sent a message, so each sees the other's presence.
+  await ann.waitForText('online')
 
-  // The page is opened again during the upload.
+  // Reload during the upload.
   await ann.attach(photo, 'a cup')
   await ann.page.reload()
-  await ann.ticks('a cup', 'Read')
-  const [[sent], [seen]] = [await ann.pictures(1), await bob.pictures(1)]
-  assert.ok(seen.bytes === sent.bytes && seen.width > seen.height)
-  assert.ok(!Buffer.from(seen.bytes, 'base64').includes('Exif'))
+  await ann.waitForStatus('a cup', 'Read')
+  const [[uploaded], [downloaded]] = [await ann.storedImages(1), await bob.storedImages(1)]
+  assert.ok(downloaded.bytes === uploaded.bytes && downloaded.width > downloaded.height)
+  assert.ok(!Buffer.from(downloaded.bytes, 'base64').includes('Exif'))
 
-  // Without a network, Ann writes two messages, and opens the page again.
+  // While offline, Ann sends two messages and reloads.
   await ann.page.setOfflineMode(true)
-  await ann.say('four')
-  await ann.say('five')
+  await ann.sendText('four')
+  await ann.sendText('five')
   await ann.page.reload()
-  await ann.sees('You are offline')
-  await ann.ticks('five', 'Not sent yet')
-  await ann.checkAccess()
+  await ann.waitForText('You are offline')
+  await ann.waitForStatus('five', 'Not sent yet')
+  await ann.checkAccessibility()
   await ann.page.setOfflineMode(false)
-  await ann.ticks('five', 'Read')
+  await ann.waitForStatus('five', 'Read')
 
   const all = ['one', 'two', 'three', 'a cup', 'four', 'five']
-  await ann.has(all)
-  await bob.has(all)
+  await ann.expectTranscript(all)
+  await bob.expectTranscript(all)
   console.log('start the node')
-  await answer('started')
+  await readResponse('started')
 })

@@ -1,4 +1,5 @@
-// A site with its own accounts, whose users chat through Roost. It needs Node.js and nothing else; see docs/APPS.md.
+// A site with its own accounts, whose users chat through Roost. Requires only Node.js; see
+// docs/APPS.md.
 
 import { generateKeyPairSync, randomUUID, sign } from 'node:crypto'
 import { createServer } from 'node:http'
@@ -6,7 +7,7 @@ import { text } from 'node:stream/consumers'
 
 const { TOKEN, ROOST = 'http://127.0.0.1:7701', SITE = 'http://127.0.0.1:8080' } = process.env
 
-// The site's own accounts. A real site has a database, and hashes of passwords.
+// The site's own accounts. A real site would use a database and password hashes.
 const users = [
   { id: 'ann', name: 'Ann Archer', password: 'roses' },
   { id: 'bob', name: 'Bob Baker', password: 'roses' },
@@ -14,31 +15,31 @@ const users = [
 ]
 const sessions = new Map()
 
-// 1. Roost learns of the users, so that messages wait for their first login.
+// 1. Create the users in Roost, so that messages are queued until their first login.
 for (const { id, name } of users) await put(`users/${id}`, { name })
 await put('groups/garden', { name: 'The garden club', add: users.map(({ id }) => `user:${id}`) })
 
 async function put(path, body) {
   const headers = { authorization: `Bearer ${TOKEN}` }
-  const answer = await fetch(`${ROOST}/api/v1/${path}`, { method: 'PUT', headers, body: JSON.stringify(body) })
-  if (!answer.ok) throw new Error(await answer.text())
+  const response = await fetch(`${ROOST}/api/v1/${path}`, { method: 'PUT', headers, body: JSON.stringify(body) })
+  if (!response.ok) throw new Error(await response.text())
 }
 
-// 2. The site signs a token for each page. The nodes get the public key from /jwks.json.
+// 2. Sign a token for each page load. The nodes fetch the public key from /jwks.json.
 const { publicKey, privateKey } = generateKeyPairSync('ed25519')
 
-function tokenOf({ id, name }) {
+function signToken({ id, name }) {
   const claims = { sub: id, name, aud: 'roost', exp: Math.floor(Date.now() / 1000) + 600, jti: randomUUID() }
   const signed = [{ alg: 'EdDSA' }, claims].map((part) => Buffer.from(JSON.stringify(part)).toString('base64url')).join('.')
   return `${signed}.${sign(null, Buffer.from(signed), privateKey).toString('base64url')}`
 }
 
-// 3. The page has the element.
+// 3. Embed the element in the page.
 const chatPage = (user) => `
   <p>Hello, ${user.name}. Write to
     ${users.filter((other) => other !== user).map(({ id, name }) => `<button value="user:${id}">${name}</button>`).join(' ')}</p>
   <script src="${ROOST}/roost-chat.js" async></script>
-  <roost-chat id="chat" token="${tokenOf(user)}"></roost-chat>
+  <roost-chat id="chat" token="${signToken(user)}"></roost-chat>
   <script>onclick = ({ target }) => target.value && chat.setAttribute('chat', target.value)</script>
   <form method="post"><p><button>Log out</button></form>`
 

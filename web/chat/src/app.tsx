@@ -1,94 +1,117 @@
-/** The app: the first minutes of a new device, or its chats. */
+/** Root component: onboarding for a new device, or the main layout. */
 
 import { lazy, type ReactNode, Suspense, useEffect, useState, useSyncExternalStore } from 'react'
-import { Chats } from './chats/chats'
-import { Brand } from './parts/icon'
-import { type Place, usePlace } from './place'
+import { ChatList } from './chat_list/chat_list'
+import { Brand } from './components/icon'
+import { Conversation } from './conversation/conversation'
+import { useChats, useConnection, useRoost, useTyping } from './hooks'
+import { startOfDay, strings } from './i18n'
+import { Onboarding } from './onboarding/onboarding'
+import { ChatInfo } from './panels/chat_info'
+import { ForwardPanel } from './panels/forward'
+import { GroupReceipts, JoinGroup } from './panels/group'
+import { NewChat, NewGroup } from './panels/new_chat'
+import { BlockedUsers, Devices, LinkDevice, RegistrationLock, Settings } from './panels/settings'
+import { DeleteAccount } from './panels/sign_out'
 import { usePresence } from './presence'
-import { useChats, useConnection, useRoost, useTyping } from './roost'
-import { About } from './rooms/about'
-import { Forward } from './rooms/forward'
-import { Join, Readers } from './rooms/group'
-import { DeleteAccount } from './rooms/leave'
-import { NewChat, NewGroup } from './rooms/new_chat'
-import { Blocked, Devices, LinkDevice, Lock, Settings } from './rooms/settings'
-import { Start } from './start/start'
-import { Talk } from './talk/talk'
-import { dayOf, words } from './words'
+import { type Route, useRoute } from './routes'
 
-const Viewer = lazy(() => import('./talk/viewer'))
+const Viewer = lazy(() => import('./conversation/image_viewer'))
 
-const ROOMS = {
+const PANELS = {
   new: NewChat,
   group: NewGroup,
   settings: Settings,
   devices: Devices,
   link: LinkDevice,
-  lock: Lock,
-  blocked: Blocked,
+  lock: RegistrationLock,
+  blocked: BlockedUsers,
   delete: DeleteAccount,
 }
 
 export function App(): ReactNode {
   const roost = useRoost()
   const account = useSyncExternalStore(
-    (tell) => roost.subscribe((change) => change.is === 'account' && tell()),
+    (onChange) => roost.subscribe((event) => event.type === 'account' && onChange()),
     () => roost.account,
   )
   useConnection()
-  const isSigningIn = usePlace().is === 'signIn' && roost.isRemoved
-  return account && !isSigningIn ? <Panes /> : <Start />
+  const isSigningIn = useRoute().type === 'signIn' && roost.isRemoved
+  return account && !isSigningIn ? <MainLayout /> : <Onboarding />
 }
 
-export function Panes(): ReactNode {
-  const place = usePlace()
+export function MainLayout(): ReactNode {
+  const route = useRoute()
   usePresence()
   const typing = useTyping()
-  const chat = 'chat' in place ? place.chat : undefined
-  useNewDay()
-  const third = thirdOf(place)
+  const chat = 'chat' in route ? route.chat : undefined
+  useDayRollover()
+  const details = detailsPanel(route)
   return (
-    <div className={third ? 'app three' : 'app'} data-shows={third ? 'third' : place.is === 'chat' || place.is === 'picture' ? 'talk' : 'side'}>
-      {!IS_ELEMENT && <Title />}
-      <nav className="side" aria-label={words.chats}>
-        {roomOf(place) ?? <Chats current={chat} isArchive={place.is === 'chats' && place.isArchive} typing={typing} />}
+    <div
+      className={details ? 'app three-pane' : 'app'}
+      data-shows={
+        details
+          ? 'details'
+          : route.type === 'chat' || route.type === 'image'
+            ? 'conversation'
+            : 'sidebar'
+      }
+    >
+      {!IS_ELEMENT && <DocumentTitle />}
+      <nav className="sidebar" aria-label={strings.chats}>
+        {sidebarPanel(route) ?? (
+          <ChatList
+            current={chat}
+            isArchive={route.type === 'chats' && route.isArchive}
+            typing={typing}
+          />
+        )}
       </nav>
       <main className="pane">
         {chat ? (
-          <Talk key={chat} chat={chat} at={place.is === 'chat' ? place.at : undefined} typing={typing.get(chat)} />
+          <Conversation
+            key={chat}
+            chat={chat}
+            focusSortKey={route.type === 'chat' ? route.focusSortKey : undefined}
+            typing={typing.get(chat)}
+          />
         ) : (
-          <div className="talk">
-            <div className="blank">
+          <div className="conversation">
+            <div className="empty-state">
               <span className="brand">
                 <Brand />
               </span>
-              <p>{words.notEncrypted}</p>
+              <p>{strings.notEncrypted}</p>
             </div>
           </div>
         )}
       </main>
-      {third && <aside className="third">{third}</aside>}
-      <Suspense>{place.is === 'picture' && <Viewer chat={place.chat} order={place.order} />}</Suspense>
+      {details && <aside className="details">{details}</aside>}
+      <Suspense>
+        {route.type === 'image' && <Viewer chat={route.chat} sortKey={route.sortKey} />}
+      </Suspense>
     </div>
   )
 }
 
-/** What takes the place of the chats. */
-function roomOf(place: Place): ReactNode {
-  if (place.is === 'forward') return <Forward chat={place.chat} order={place.order} />
-  if (place.is === 'join') return <Join group={place.group} code={place.code} name={place.name} />
-  const Room = place.is === 'room' ? ROOMS[place.room] : undefined
-  return Room && <Room />
+/** Returns the panel that replaces the chat list, if any. */
+function sidebarPanel(route: Route): ReactNode {
+  if (route.type === 'forward') return <ForwardPanel chat={route.chat} sortKey={route.sortKey} />
+  if (route.type === 'join')
+    return <JoinGroup group={route.group} code={route.code} name={route.name} />
+  const PanelComponent = route.type === 'panel' ? PANELS[route.panel] : undefined
+  return PanelComponent && <PanelComponent />
 }
 
-/** What stands beside a chat. */
-function thirdOf(place: Place): ReactNode {
-  if (place.is === 'about') return <About key={place.chat} chat={place.chat} />
-  return place.is === 'readers' && <Readers chat={place.chat} order={place.order} />
+/** Returns the panel shown next to the conversation, if any. */
+function detailsPanel(route: Route): ReactNode {
+  if (route.type === 'info') return <ChatInfo key={route.chat} chat={route.chat} />
+  return route.type === 'receipts' && <GroupReceipts chat={route.chat} sortKey={route.sortKey} />
 }
 
-/** The tab says how many chats have news. */
-function Title(): ReactNode {
+/** Shows the number of unread chats in the tab title. */
+function DocumentTitle(): ReactNode {
   const count = useChats()?.filter(({ unread, isMuted }) => unread > 0 && !isMuted).length
   useEffect(() => {
     document.title = count ? `(${count}) Roost` : 'Roost'
@@ -96,11 +119,11 @@ function Title(): ReactNode {
   return null
 }
 
-/** Draws the app again when "Today" has become "Yesterday", or the time zone has changed. */
-function useNewDay(): void {
-  const [, setDay] = useState(dayOf(Date.now()))
+/** Re-renders the app when "Today" becomes "Yesterday" or the time zone changes. */
+function useDayRollover(): void {
+  const [, setDay] = useState(startOfDay(Date.now()))
   useEffect(() => {
-    const timer = setInterval(() => setDay(dayOf(Date.now())), 30_000)
+    const timer = setInterval(() => setDay(startOfDay(Date.now())), 30_000)
     return () => clearInterval(timer)
   }, [])
 }

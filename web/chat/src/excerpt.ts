@@ -1,15 +1,21 @@
-/** Limits on displayed text. The layout of 64 KB of combining marks takes seconds, so no text of another user is shown whole unasked. */
+/**
+ * Limits on displayed text. Laying out 64 KB of combining marks takes seconds, so text from other
+ * users is truncated by default.
+ */
 
-import { type Content, textOf } from 'roost-client'
-import { words } from './words'
+import { type Content, getText } from 'roost-client'
+import { strings } from './i18n'
 
 /** Maximum length of a one-line preview, in UTF-16 code units. */
 const PREVIEW_LENGTH_MAX = 200
 
-/** Returns the beginning of a text, with an ellipsis if it is longer. */
+/** Truncates a text to `lengthMax` code units, adding an ellipsis if anything was cut. */
 export function excerpt(text: string, lengthMax = PREVIEW_LENGTH_MAX): string {
-  return text.length <= lengthMax ? text : `${text.slice(0, lengthMax).replace(/[\ud800-\udbff]$/, '')}…`
+  return text.length <= lengthMax
+    ? text
+    : `${text.slice(0, lengthMax).replace(/[\ud800-\udbff]$/, '')}…`
 }
 
-/** Returns a message in one line. */
-export const previewText = (content: Content): string => excerpt(textOf(content)) || (content.is === 'file' ? words.photo : '')
+/** Returns a one-line preview of a message. */
+export const previewText = (content: Content): string =>
+  excerpt(getText(content)) || (content.type === 'file' ? strings.photo : '')

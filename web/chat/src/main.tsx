@@ -1,30 +1,34 @@
 import { createRoot } from 'react-dom/client'
 import { open } from 'roost-client'
 import { App } from './app'
-import { homeUrl, storageName } from './home'
-import { showWhileHidden } from './notices'
-import { ErrorBoundary } from './parts/error_boundary'
-import { Device } from './roost'
-import { keepFiles } from './update'
-import { nameLanguage, words } from './words'
+import { registerServiceWorker } from './app_update'
+import { baseUrl, storageName } from './base_url'
+import { ErrorBoundary } from './components/error_boundary'
+import { RoostContext } from './hooks'
+import { setDocumentLanguage, strings } from './i18n'
+import { notifyWhileHidden } from './notifications'
 
 const root = document.getElementById('root')
 if (!root) throw new Error('index.html has no #root')
 
-nameLanguage()
-// The browser may delete the data of pages that do not ask for it.
+setDocumentLanguage()
+// Without persistent storage, the browser may evict the local data.
 void navigator.storage?.persist?.()
-const roost = await open({ name: storageName('roost'), home: homeUrl() }).catch((error: unknown) => {
-  createRoot(root).render(<p className="hint">{isSecureContext ? words.noStore : words.noHttps}</p>)
-  throw error
-})
-showWhileHidden(roost)
+const roost = await open({ name: storageName('roost'), seedNode: baseUrl() }).catch(
+  (error: unknown) => {
+    createRoot(root).render(
+      <p className="hint">{isSecureContext ? strings.storageBlocked : strings.httpsRequired}</p>,
+    )
+    throw error
+  },
+)
+notifyWhileHidden(roost)
 createRoot(root).render(
-  <Device value={roost}>
+  <RoostContext value={roost}>
     <ErrorBoundary>
       <App />
     </ErrorBoundary>
-  </Device>,
+  </RoostContext>,
 )
 
-keepFiles().catch(console.warn)
+registerServiceWorker().catch(console.warn)

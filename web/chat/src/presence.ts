@@ -1,92 +1,105 @@
 /**
- * Who is there. People who have written to each other see when the other one is online, until one of them ends that; the server keeps
- * the agreement, and enforces it.
+ * Presence. Users who have messaged each other see each other's presence until one of them opts
+ * out. The server stores and enforces these subscriptions.
  */
 
 import { useEffect, useState, useSyncExternalStore } from 'react'
 import { type Roost, Subscription } from 'roost-client'
-import { isPerson } from './names'
-import { useRoost } from './roost'
-import { dayName, timeOf, words } from './words'
+import { isDirectChat } from './display_names'
+import { useRoost } from './hooks'
+import { formatDay, formatTime, strings } from './i18n'
 
-/** Tells others when this page is in use, and agrees with those whom this user writes with. */
+/**
+ * Publishes this tab's presence and manages subscriptions with the users that this user has
+ * messaged.
+ */
 export function usePresence(): void {
   const roost = useRoost()
   useEffect(() => {
-    const tell = (): void => roost.present(document.visibilityState === 'visible')
-    tell()
-    document.addEventListener('visibilitychange', tell)
-    let agreement = new Agreement(roost)
-    const end = roost.subscribe((change) => {
-      // The next session may be with a cluster that was restored, and has forgotten what was said.
-      if (change.is === 'connection' && change.state.is !== 'online') agreement = new Agreement(roost)
-      if (change.is === 'changed' || change.is === 'connection') void agreement.check()
+    const publish = (): void => roost.setPresence(document.visibilityState === 'visible')
+    publish()
+    document.addEventListener('visibilitychange', publish)
+    let subscriptions = new PresenceSubscriptions(roost)
+    const unsubscribe = roost.subscribe((event) => {
+      // The next session may be with a restored cluster that has lost these requests.
+      if (event.type === 'connection' && event.state.type !== 'online')
+        subscriptions = new PresenceSubscriptions(roost)
+      if (event.type === 'changed' || event.type === 'connection') void subscriptions.sync()
     })
     return () => {
-      document.removeEventListener('visibilitychange', tell)
-      end()
+      document.removeEventListener('visibilitychange', publish)
+      unsubscribe()
     }
   }, [roost])
 }
 
-/** Asks and answers each person once in a session. */
-class Agreement {
-  readonly #said = new Set<string>()
+/** Sends each subscription request and approval at most once per session. */
+class PresenceSubscriptions {
+  readonly #sentRequests = new Set<string>()
 
   constructor(private readonly roost: Roost) {}
 
-  async check(): Promise<void> {
-    if (this.roost.connection.is !== 'online') return
-    for (const { id, hasWritten, person } of await this.roost.chats()) {
-      if (!isPerson(id) || !hasWritten || person?.isBlocked) continue
-      // After a withdrawal this user asks again, because the person can only allow what was asked for.
-      if (person?.sees) this.#said.delete(`${id} ${Subscription.SUBSCRIBE}`)
-      if (!person?.sees && !person?.hasAsked) await this.#say(id, Subscription.SUBSCRIBE)
-      if (person?.asks && person.isSeen === undefined) await this.#say(id, Subscription.SUBSCRIBED)
+  async sync(): Promise<void> {
+    if (this.roost.connection.type !== 'online') return
+    for (const { id, hasSentMessage, profile } of await this.roost.getChats()) {
+      if (!isDirectChat(id) || !hasSentMessage || profile?.isBlocked) continue
+      // After a revocation, request again, because the other user can only approve a pending
+      // request.
+      if (profile?.isSubscribed) this.#sentRequests.delete(`${id} ${Subscription.SUBSCRIBE}`)
+      if (!profile?.isSubscribed && !profile?.isPendingOut)
+        await this.#sendOnce(id, Subscription.SUBSCRIBE)
+      if (profile?.isPendingIn && profile.isSubscriber === undefined)
+        await this.#sendOnce(id, Subscription.SUBSCRIBED)
     }
   }
 
-  async #say(user: string, step: Subscription): Promise<void> {
-    const what = `${user} ${step}`
-    if (this.#said.has(what)) return
-    this.#said.add(what)
-    // A call that fails is repeated in the next session.
-    await this.roost.accounts.subscribe({ user, step }).catch(() => {})
+  async #sendOnce(user: string, action: Subscription): Promise<void> {
+    const key = `${user} ${action}`
+    if (this.#sentRequests.has(key)) return
+    this.#sentRequests.add(key)
+    // A failed call is retried in the next session.
+    await this.roost.accounts.subscribe({ user, action }).catch(() => {})
   }
 }
 
-/** "online", or when the person was last seen. Nothing if this user may not see it, as `maySee` says. */
-export function useSeen(user: string, maySee: boolean): string {
+/** Returns "online" or the last-seen time, or an empty string unless `isSubscribed`. */
+export function usePresenceLabel(user: string, isSubscribed: boolean): string {
   const roost = useRoost()
   const isOnline = useSyncExternalStore(
-    (tell) => roost.subscribe((change) => (change.is === 'presence' || change.is === 'connection') && tell()),
+    (onChange) =>
+      roost.subscribe(
+        (event) => (event.type === 'presence' || event.type === 'connection') && onChange(),
+      ),
     () => roost.isOnline(user),
   )
-  const [seenMs, setSeen] = useState(0)
+  const [lastSeenMs, setLastSeenMs] = useState(0)
   useEffect(() => {
-    if (!maySee) return
-    if (isOnline) return () => setSeen(Date.now())
-    let isOver = false
-    const ask = (): void => {
-      if (roost.connection.is !== 'online') return
-      roost.askPresence(user)
+    if (!isSubscribed) return
+    if (isOnline) return () => setLastSeenMs(Date.now())
+    let isCancelled = false
+    const refresh = (): void => {
+      if (roost.connection.type !== 'online') return
+      roost.requestPresence(user)
       roost.accounts.getProfile({ user }).then(
-        ({ seenMs }) => isOver || setSeen((before) => Math.max(before, Number(seenMs))),
+        ({ lastSeenMs }) =>
+          isCancelled || setLastSeenMs((previous) => Math.max(previous, Number(lastSeenMs))),
         () => {},
       )
     }
-    ask()
-    const end = roost.subscribe((change) => change.is === 'connection' && ask())
+    refresh()
+    const unsubscribe = roost.subscribe((event) => event.type === 'connection' && refresh())
     return () => {
-      isOver = true
-      end()
+      isCancelled = true
+      unsubscribe()
     }
-  }, [roost, user, maySee, isOnline])
-  if (!maySee) return ''
-  if (isOnline) return words.online
-  if (seenMs === 0) return ''
-  const day = dayName(seenMs)
-  // Weekdays and months keep their capitals.
-  const isWord = day === words.today || day === words.yesterday
-  return words.seenAt(words.dayAt(isWord ? day.toLocaleLowerCase() : day, timeOf(seenMs)))
+  }, [roost, user, isSubscribed, isOnline])
+  if (!isSubscribed) return ''
+  if (isOnline) return strings.online
+  if (lastSeenMs === 0) return ''
+  const day = formatDay(lastSeenMs)
+  // Weekdays and months stay capitalized.
+  const isRelativeDay = day === strings.today || day === strings.yesterday
+  return strings.lastSeenAt(
+    strings.dayAt(isRelativeDay ? day.toLocaleLowerCase() : day, formatTime(lastSeenMs)),
+  )
 }

@@ -1,44 +1,71 @@
-/** The ids that an app has for its own users and groups, as ids of Roost. See docs/APPS.md; `node/base/src/app_ids.rs` has the same encoding. */
+/**
+ * Maps an application's own user and group ids to Roost ids. See docs/APPS.md;
+ * `node/base/src/app_ids.rs` implements the same encoding.
+ */
 
 import { sha256 } from '@noble/hashes/sha2.js'
 import { bytesToHex } from '@noble/hashes/utils.js'
 
-const APP_USER = 'user.'
+const APP_USER_PREFIX = 'user.'
 const ID_LENGTH_MAX = 64
 const APP_ID_BYTES_MAX = 255
 
-export const isAppUser = (id: string): boolean => id.startsWith(APP_USER)
+/** Whether a Roost id belongs to one of your application's users. */
+export const isAppUser = (id: string): boolean => id.startsWith(APP_USER_PREFIX)
 
-/** The id of Roost for `user:ID` or `group:ID`. Other addresses stay as they are. Throws if the app's id is empty or too long. */
-export function roostId(address: string): string {
+/**
+ * Converts `user:ID` or `group:ID` to a Roost id. Any other address is returned unchanged.
+ *
+ * @throws RangeError if `ID` is empty or longer than 255 bytes.
+ */
+export function toRoostId(address: string): string {
   const [, kind, id = ''] = /^(user|group):(.*)$/s.exec(address) ?? []
   if (!kind) return address
-  const [prefix, bytes] = [kind === 'user' ? APP_USER : 'group.app.', new TextEncoder().encode(id)]
-  if (!id || bytes.length > APP_ID_BYTES_MAX) throw new RangeError('an id of the app has 1 to 255 bytes')
-  const encoded = prefix + Array.from(bytes, written).join('')
-  return encoded.length <= ID_LENGTH_MAX ? encoded : `${prefix}_9${bytesToHex(sha256(bytes)).slice(0, 40)}`
+  const [prefix, bytes] = [
+    kind === 'user' ? APP_USER_PREFIX : 'group.app.',
+    new TextEncoder().encode(id),
+  ]
+  if (!id || bytes.length > APP_ID_BYTES_MAX)
+    throw new RangeError('an application id must be 1 to 255 bytes long')
+  const encoded = prefix + Array.from(bytes, escapeByte).join('')
+  return encoded.length <= ID_LENGTH_MAX
+    ? encoded
+    : `${prefix}_9${bytesToHex(sha256(bytes)).slice(0, 40)}`
 }
 
-/** The id of Roost for the user that a token names. Only the server checks the token. Throws if it names no user. */
-export function userOf(token: string): string {
+/**
+ * Returns the Roost id of a token's subject. The signature is not verified; only the server does
+ * that.
+ *
+ * @throws Error if the token is malformed or has no usable `sub` claim.
+ */
+export function userIdFromToken(token: string): string {
   const payload = atob((token.split('.')[1] ?? '').replaceAll('-', '+').replaceAll('_', '/'))
-  const { sub } = JSON.parse(new TextDecoder().decode(Uint8Array.from(payload, (byte) => byte.charCodeAt(0)))) as { sub?: unknown }
-  // A larger number is rounded, and could name another user.
-  if (typeof sub !== 'string' && !Number.isSafeInteger(sub)) throw new TypeError('the claim `sub` of the token is no text')
-  return roostId(`user:${String(sub)}`)
+  const { sub } = JSON.parse(
+    new TextDecoder().decode(Uint8Array.from(payload, (byte) => byte.charCodeAt(0))),
+  ) as { sub?: unknown }
+  // An unsafe integer would be rounded and could identify another user.
+  if (typeof sub !== 'string' && !Number.isSafeInteger(sub))
+    throw new TypeError('the `sub` claim must be a string or a safe integer')
+  return toRoostId(`user:${String(sub)}`)
 }
 
-/** Returns the app's own id of a user. A hashed one is returned as its hash. */
-export function appIdOf(user: string): string {
-  const escaped = user.slice(APP_USER.length).replace(/_([a-z])|__?([0-9a-f]{2})/g, (_, letter?: string, hex?: string) => letter?.toUpperCase() ?? `%${hex}`)
+/** Converts a Roost user id back to the application's id. For a hashed id, returns the hash. */
+export function toAppId(user: string): string {
+  const escaped = user
+    .slice(APP_USER_PREFIX.length)
+    .replace(
+      /_([a-z])|__?([0-9a-f]{2})/g,
+      (_, letter?: string, hex?: string) => letter?.toUpperCase() ?? `%${hex}`,
+    )
   try {
     return decodeURIComponent(escaped)
   } catch {
-    return user.slice(APP_USER.length)
+    return user.slice(APP_USER_PREFIX.length)
   }
 }
 
-function written(byte: number): string {
+function escapeByte(byte: number): string {
   const letter = String.fromCharCode(byte)
   if (/[a-z0-9.-]/.test(letter)) return letter
   if (/[A-Z]/.test(letter)) return `_${letter.toLowerCase()}`

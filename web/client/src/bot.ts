@@ -1,100 +1,135 @@
 /**
- * A program that answers messages. The answer is stored together with the note that it was given, so each message gets one.
+ * Runs a bot's message handler. A reply is stored in the same transaction that marks the message as
+ * handled, so each message gets exactly one reply.
  *
- * Chats are served concurrently, and the messages of one chat in order.
+ * Chats are handled concurrently; messages within a chat are handled in order.
  */
 
-import { type Draft, write } from './core/outbox.js'
-import type { Account, Message, Reader, Store, Writer } from './core/store.js'
+import { type Draft, enqueueMessage } from './core/outbox.js'
+import type { Account, Message, ReadTransaction, Store, WriteTransaction } from './core/store.js'
 
-/** What a program answers. */
-export type Answer = Draft | string | undefined | void
+/** Return value of a message handler: a draft, a text, or nothing for no reply. */
+// biome-ignore lint/suspicious/noConfusingVoidType: allows handlers without a return statement
+export type BotReply = Draft | string | undefined | void
 
-const PAGE_MESSAGES = 20
-/** Maximum number of chats for which the program works at a time. */
-const CHATS_MAX = 64
-/** Those with a message of one sender, who can have any number of groups. */
+const PAGE_SIZE = 20
+/** Maximum number of chats handled concurrently. */
+const CONCURRENT_CHATS_MAX = 64
+/**
+ * Maximum number of chats handled concurrently for one sender, who can create any number of groups.
+ */
 const SENDER_CHATS_MAX = 4
-/** Time limit for one answer. After it, the message gets none, and its chat continues. */
-const ANSWER_WITHIN_MS = 5 * 60_000
-/** Prefix of the ids of answers, as for webhooks. Such a message gets no answer, so programs cannot answer each other forever. */
-const REPLY = 'reply.'
+/** Timeout for one handler call. After it, the message gets no reply and the chat moves on. */
+const HANDLER_TIMEOUT_MS = 5 * 60_000
+/**
+ * Id prefix of bot replies, as used by webhooks. Such messages are never replied to, which prevents
+ * loops between bots.
+ */
+const REPLY_ID_PREFIX = 'reply.'
 
 export interface BotOptions {
   store: Store
-  /** Changes the store, and sends what is new in this chat. */
-  write: (chat: string, work: (rows: Writer, account: Account) => Promise<void>) => Promise<void>
-  work: (message: Message) => Answer | Promise<Answer>
+  /** Runs `fn` in a write transaction, then sends the chat's new messages. */
+  write: (
+    chat: string,
+    handler: (tx: WriteTransaction, account: Account) => Promise<void>,
+  ) => Promise<void>
+  handler: (message: Message) => BotReply | Promise<BotReply>
 }
 
 export class Bot {
-  /** Chats that may have unanswered messages, in the order of their turns. */
-  readonly #waiting = new Set<string>()
-  readonly #busy = new Set<string>()
-  /** The author of the message in progress, by chat. */
+  /** Chats that may have unhandled messages, in scheduling order. */
+  readonly #pending = new Set<string>()
+  readonly #active = new Set<string>()
+  /** Author of the message being handled, by chat. */
   readonly #senders = new Map<string, string>()
-  /** Chats whose next message waits for other chats of its sender, by sender. */
+  /** Chats deferred because their sender is at the concurrency limit, by sender. */
   readonly #deferred = new Map<string, Set<string>>()
   readonly #timers = new Set<ReturnType<typeof setTimeout>>()
-  #isOver = false
+  #isStopped = false
 
   constructor(private readonly options: BotOptions) {}
 
-  /** These chats may have new messages. An answer is a change, which adds its chat again. */
-  check(chats: string[]): void {
-    for (const chat of chats) this.#waiting.add(chat)
-    for (const chat of this.#waiting) {
-      if (this.#isOver || this.#busy.size >= CHATS_MAX) return
-      if (!this.#busy.has(chat)) void this.#run(chat)
+  /**
+   * Schedules chats that may have new messages. Storing a reply emits a change, which schedules the
+   * chat again.
+   */
+  schedule(chats: string[]): void {
+    for (const chat of chats) this.#pending.add(chat)
+    for (const chat of this.#pending) {
+      if (this.#isStopped || this.#active.size >= CONCURRENT_CHATS_MAX) return
+      if (!this.#active.has(chat)) void this.#run(chat)
     }
   }
 
-  end(): void {
-    this.#isOver = true
+  stop(): void {
+    this.#isStopped = true
     this.#timers.forEach(clearTimeout)
   }
 
   async #run(chat: string): Promise<void> {
-    this.#waiting.delete(chat)
-    this.#busy.add(chat)
-    await this.#answerNext(chat).catch((error) => console.error('Roost tries an answer again at the next change of its chat', error))
+    this.#pending.delete(chat)
+    this.#active.add(chat)
+    await this.#handleNext(chat).catch((error) =>
+      console.error('Roost: failed to store a reply; retrying when the chat next changes', error),
+    )
     const sender = this.#senders.get(chat) ?? ''
     const deferred = [...(this.#deferred.get(sender) ?? [])]
     this.#deferred.delete(sender)
     this.#senders.delete(chat)
-    this.#busy.delete(chat)
-    this.check(deferred)
+    this.#active.delete(chat)
+    this.schedule(deferred)
   }
 
-  async #answerNext(chat: string): Promise<void> {
-    const next = await this.options.store.read((rows) => unanswered(rows, chat))
+  async #handleNext(chat: string): Promise<void> {
+    const next = await this.options.store.read((tx) => nextUnhandled(tx, chat))
     if (!next) return
-    if ([...this.#senders.values()].filter((sender) => sender === next.author).length >= SENDER_CHATS_MAX) {
-      this.#deferred.set(next.author, (this.#deferred.get(next.author) ?? new Set<string>()).add(chat))
+    if (
+      [...this.#senders.values()].filter((sender) => sender === next.author).length >=
+      SENDER_CHATS_MAX
+    ) {
+      this.#deferred.set(
+        next.author,
+        (this.#deferred.get(next.author) ?? new Set<string>()).add(chat),
+      )
       return
     }
     this.#senders.set(chat, next.author)
-    const answer = next.id.startsWith(REPLY) ? undefined : await this.#ask(next)
-    await this.options.write(chat, async (rows, account) => {
-      // Another page may have answered meanwhile.
-      if (((await rows.get('chats', chat))?.answeredTo ?? 0) >= next.order) return
-      if (answer) await write(rows, account, chat, answer, REPLY + crypto.randomUUID(), Date.now())
-      const row = await rows.get('chats', chat)
-      if (row) rows.put('chats', { ...row, answeredTo: next.order, unread: 0 })
+    const reply = next.id.startsWith(REPLY_ID_PREFIX) ? undefined : await this.#invokeHandler(next)
+    await this.options.write(chat, async (tx, account) => {
+      // Another tab may have replied in the meantime.
+      if (((await tx.get('chats', chat))?.handledUpTo ?? 0) >= next.sortKey) return
+      if (reply)
+        await enqueueMessage(
+          tx,
+          account,
+          chat,
+          reply,
+          REPLY_ID_PREFIX + crypto.randomUUID(),
+          Date.now(),
+        )
+      const row = await tx.get('chats', chat)
+      if (row) tx.put('chats', { ...row, handledUpTo: next.sortKey, unread: 0 })
     })
   }
 
-  /** A message that makes the program fail or hang gets no answer. Otherwise any sender could stop the program forever. */
-  async #ask(message: Message): Promise<Draft | undefined> {
-    let giveUp: (error: Error) => void
-    const late = new Promise<never>((_, reject) => (giveUp = reject))
-    const timer = setTimeout(() => giveUp(new Error('no answer within 5 minutes')), ANSWER_WITHIN_MS)
+  /**
+   * If the handler throws or hangs, the message is skipped. Otherwise any sender could block the
+   * bot forever.
+   */
+  async #invokeHandler(message: Message): Promise<Draft | undefined> {
+    let onTimeout: (error: Error) => void
+    const timeout = new Promise<never>((_, reject) => (onTimeout = reject))
+    const timer = setTimeout(
+      () => onTimeout(new Error('the message handler timed out after 5 minutes')),
+      HANDLER_TIMEOUT_MS,
+    )
     this.#timers.add(timer)
     try {
-      const answer = await Promise.race([this.options.work(message), late])
-      return answer ? (typeof answer === 'string' ? { is: 'text', text: answer } : answer) : undefined
+      const reply = await Promise.race([this.options.handler(message), timeout])
+      return reply ? (typeof reply === 'string' ? { type: 'text', text: reply } : reply) : undefined
     } catch (error) {
-      console.error('Roost leaves a message without an answer, because the program has failed', error)
+      console.error('Roost: the message handler failed; skipping the message', error)
       return undefined
     } finally {
       clearTimeout(timer)
@@ -103,12 +138,16 @@ export class Bot {
   }
 }
 
-async function unanswered(rows: Reader, chat: string): Promise<Message | undefined> {
-  for (let after = (await rows.get('chats', chat))?.answeredTo ?? 0; ; ) {
-    const page = await rows.scan('messages', { first: [chat, after + 1], last: [chat, Infinity], limit: PAGE_MESSAGES })
-    const found = page.find(({ isMine, content }) => !isMine && 'text' in content)
+async function nextUnhandled(tx: ReadTransaction, chat: string): Promise<Message | undefined> {
+  for (let after = (await tx.get('chats', chat))?.handledUpTo ?? 0; ; ) {
+    const page = await tx.scan('messages', {
+      first: [chat, after + 1],
+      last: [chat, Infinity],
+      limit: PAGE_SIZE,
+    })
+    const found = page.find(({ isOwn, content }) => !isOwn && 'text' in content)
     const last = page.at(-1)
     if (found || !last) return found
-    after = last.order
+    after = last.sortKey
   }
 }

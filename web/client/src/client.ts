@@ -1,594 +1,892 @@
 /**
- * Roost for programs and pages: chats, messages and their ticks.
+ * The Roost client for browsers and Node.js: chats, messages and delivery status.
  *
- * What a person writes is stored here before it is sent, and what comes is stored before it is acknowledged. So it survives the end
- * of the page, of the connection and of any node. Everything is read from the store; `subscribe` says when to read again.
+ * Outgoing messages are stored locally before they are sent, and incoming messages before they are
+ * acknowledged, so both survive the loss of the page, the connection or any node. All reads come
+ * from the local store; `subscribe` signals when to read again.
  */
 
-import { type Calls, callsOf, Refusal } from './accounts.js'
-import { userOf } from './app_ids.js'
-import { type Answer, Bot } from './bot.js'
-import { isPicture, textOf } from './core/body.js'
-import { chatOf, remove } from './core/chats.js'
-import { load } from './core/files.js'
-import { keepContact, showSignIn } from './core/inbox.js'
-import { type Draft, type FileDraft, giveUpSent, write, writeAgain } from './core/outbox.js'
-import { type Account, type Chat, isGroup, keep, type Message, type Person, PRESENCE_HIDDEN, type Reader, type Store, updatePerson, value, type Writer } from './core/store.js'
+import { type AccountsClient, createAccountsClient, ServerError } from './accounts.js'
+import { userIdFromToken } from './app_ids.js'
+import { Bot, type BotReply } from './bot.js'
+import { getText, isImage } from './core/body.js'
+import { enqueueDownload } from './core/files.js'
+import { addSignInNotice, storeContact } from './core/inbox.js'
+import { deleteMessage, getOrCreateChat } from './core/messages.js'
+import {
+  abandonInFlight,
+  type Draft,
+  enqueueMessage,
+  enqueueResend,
+  type FileDraft,
+} from './core/outbox.js'
+import {
+  type Account,
+  type CachedProfile,
+  type Chat,
+  getMetadata,
+  isGroup,
+  type Message,
+  PRESENCE_HIDDEN,
+  type ReadTransaction,
+  type Store,
+  setMetadata,
+  updateProfile,
+  type WriteTransaction,
+} from './core/store.js'
 import type { FoundContact } from './gen/roost/accounts/v1/accounts_pb.js'
 import { Subscription } from './gen/roost/v1/messaging_pb.js'
-import { isRemoval, Link } from './link.js'
-import type { ConnectionState, Owner, Told } from './owner.js'
-import { People } from './people.js'
+import { ProfileFetcher } from './profiles.js'
+import { isDeviceRemovedCode, Reconnector } from './reconnect.js'
+import type { ConnectionState, LeaderElection, TabMessage } from './tab_leader.js'
 
-export { type Answer, Refusal }
-export { appIdOf, isAppUser, roostId, userOf } from './app_ids.js'
+export { isAppUser, toAppId, toRoostId, userIdFromToken } from './app_ids.js'
+export { type BotReply, ServerError }
 
-/** What has changed. */
-export type Change = Extract<Told, { is: 'changed' | 'typing' | 'presence' | 'progress' | 'connection' }> | { is: 'account' }
+/** An event passed to {@link Roost.subscribe} listeners. */
+export type RoostEvent =
+  | Extract<TabMessage, { type: 'changed' | 'typing' | 'presence' | 'progress' | 'connection' }>
+  | { type: 'account' }
 
-/** A chat with what a list shows of it. */
-export interface ChatEntry extends Chat {
-  person?: Person
-  lastMessage?: MessageEntry
+/** A chat with the profile and last message that a chat list displays. */
+export interface ChatView extends Chat {
+  /** The cached profile of the user or group, once it has been fetched. */
+  profile?: CachedProfile
+  lastMessage?: MessageView
 }
 
-/** A message with its tick, and with the present content of the message that it replies to. */
-export interface MessageEntry extends Message {
-  reply?: Message['reply'] & { text: string; preview?: Uint8Array; isDeleted?: boolean }
+/** A stored message. For a reply, includes the current content of the quoted message. */
+export interface MessageView extends Message {
+  reply?: Message['reply'] & { text: string; thumbnail?: Uint8Array; isDeleted?: boolean }
 }
 
-/** A file for a chat. `content` has its media type. */
-export interface Attachment extends Omit<FileDraft, 'bytes' | 'type'> {
+/** A file to send. The MIME type is taken from `content`. */
+export interface Attachment extends Omit<FileDraft, 'bytes' | 'mimeType'> {
   content: Blob
 }
 
-export interface Options {
-  /** Nodes of the cluster, as URLs. */
+/** Options for {@link Roost.open}. */
+export interface RoostOptions {
+  /** Base URLs of the cluster's nodes. */
   nodes: string[]
+  /** The local store. The client closes it in {@link Roost.close}. */
   store: Store
-  /** Decides which page is connected. It is called with the function that hears the other pages. */
-  owner: (hear: (told: Told) => void) => Owner
+  /** Elects the tab that holds the connection. `onMessage` receives messages from other tabs. */
+  leaderElection: (onMessage: (message: TabMessage) => void) => LeaderElection
+  /** Opens a WebSocket. Defaults to the global `WebSocket`. */
   connect?: (url: string) => WebSocket
-  /** For a service worker: its session never displaces that of a page. */
+  /** Set in a service worker, whose session must never displace that of a tab. */
   isBackground?: boolean
 }
 
-/** What `requestPin` returns, and `signUp` needs. */
+/** A pending phone verification, returned by `requestPin` and passed to `signUp`. */
 export interface PinRequest {
   user: string
   secret: Uint8Array
 }
 
-type Work = (rows: Writer, account: Account) => Promise<void>
+type TransactionFn = (tx: WriteTransaction, account: Account) => Promise<void>
 
-/** How many messages a search reads in one transaction. Writes wait for that transaction. */
-const SEARCH_PAGE = 500
-/** Maximum number of phone numbers that the server looks up in one call. */
+/** Number of messages that a search reads per transaction. Writes block on that transaction. */
+const SEARCH_PAGE_SIZE = 500
+/** Maximum number of phone numbers per lookup request. */
 const PHONES_MAX = 1_000
-/** Time limit for removing the device when it signs out. */
-const SIGN_OUT_WITHIN_MS = 5_000
+/** Timeout for removing the device from its account on sign-out. */
+const SIGN_OUT_TIMEOUT_MS = 5_000
 
-const OTHER_USER = 'this store belongs to another user: open a store for each user, or sign out first'
+const WRONG_USER_MESSAGE =
+  'this store belongs to another user: use a separate store for each user, or sign out first'
 
+/**
+ * A client for one device of one user. Create it with the package's `open` function.
+ *
+ * Every method that uses the local store rejects if the store fails; see `isStoreFull`.
+ */
 export class Roost {
-  /** The calls for accounts, groups and contacts. See `proto/roost/accounts/v1/accounts.proto`. */
-  readonly accounts: Calls
-  readonly #options: Options
-  readonly #owner: Owner
-  readonly #people: People
+  /**
+   * The account API: groups, profiles, devices and contacts. Its methods reject with
+   * {@link ServerError}.
+   */
+  readonly accounts: AccountsClient
+  readonly #options: RoostOptions
+  readonly #election: LeaderElection
+  readonly #profiles: ProfileFetcher
   readonly #bots = new Set<Bot>()
-  readonly #listeners = new Set<(change: Change) => void>()
+  readonly #listeners = new Set<(event: RoostEvent) => void>()
   #account?: Account
-  #link?: Link
-  #connection: ConnectionState = { is: 'offline' }
-  /** It is aborted when the device gets an account, or loses it. */
+  #reconnector?: Reconnector
+  #connection: ConnectionState = { type: 'offline' }
+  /** Aborted when the device signs in or out. */
   #accountChange = new AbortController()
-  /** The devices that people use now. */
-  readonly #online = new Map<string, Set<number>>()
+  /** Online device numbers, by user. */
+  readonly #onlineDevices = new Map<string, Set<number>>()
   #isPresent = false
 
-  private constructor(options: Options, account: Account | undefined) {
+  private constructor(options: RoostOptions, account: Account | undefined) {
     this.#options = options
     this.#account = account
-    this.#owner = options.owner((told) => this.#hear(told))
-    this.accounts = callsOf(options.nodes, () => this.#account)
-    this.#people = new People({
-      calls: this.accounts,
-      isOnline: () => this.#connection.is === 'online',
-      write: (chats, work) => this.#change(chats, work),
+    this.#election = options.leaderElection((message) => this.#handleTabMessage(message))
+    this.accounts = createAccountsClient(options.nodes, () => this.#account)
+    this.#profiles = new ProfileFetcher({
+      accounts: this.accounts,
+      isOnline: () => this.#connection.type === 'online',
+      write: (chats, fn) => this.#update(chats, fn),
     })
-    this.#owner.own((lost) => this.#own(lost))
-    this.#owner.tell({ is: 'opened' })
-    // Another page may have signed up since `open` has read the account.
-    this.#hear({ is: 'account' })
+    this.#election.whileLeader((stopSignal) => this.#lead(stopSignal))
+    this.#election.broadcast({ type: 'opened' })
+    // Another tab may have signed up since `open` read the account.
+    this.#handleTabMessage({ type: 'account' })
   }
 
-  /** Opens the device of this store, which may have no account yet, and connects it. */
-  static async open(options: Options): Promise<Roost> {
-    const account = await options.store.read((rows) => value(rows, 'account'))
+  /**
+   * Opens a client on a store and connects if the store has an account. Most callers use the `open`
+   * function of the package instead.
+   *
+   * @throws Error if the store cannot be read.
+   */
+  static async open(options: RoostOptions): Promise<Roost> {
+    const account = await options.store.read((tx) => getMetadata(tx, 'account'))
     const nodes = options.nodes.map((node) => node.replace(/\/$/, ''))
     return new Roost({ ...options, nodes }, account)
   }
 
+  /** This device's credentials, or `undefined` while signed out. */
   get account(): Account | undefined {
     return this.#account
   }
 
+  /** The connection state, which all tabs share. */
   get connection(): ConnectionState {
     return this.#connection
   }
 
-  /** The account no longer has this device. */
+  /** Whether this device has been removed from its account. */
   get isRemoved(): boolean {
-    return this.#connection.is === 'ended' && isRemoval(this.#connection.code)
+    return this.#connection.type === 'ended' && isDeviceRemovedCode(this.#connection.code)
   }
 
-  /** Calls `listener` after each change, also of other pages. Returns the function that ends it. */
-  subscribe(listener: (change: Change) => void): () => void {
+  /**
+   * Calls `listener` on every event, including changes made by other tabs.
+   *
+   * @returns A function that unsubscribes.
+   */
+  subscribe(listener: (event: RoostEvent) => void): () => void {
     this.#listeners.add(listener)
     return () => this.#listeners.delete(listener)
   }
 
-  /** Sends a PIN to a phone. */
+  /**
+   * Sends a verification PIN by SMS.
+   *
+   * @param country ISO 3166-1 alpha-2 code, for a number without a country code.
+   * @throws {@link ServerError} `INVALID` for a malformed number, `SIGN_UP_DISABLED` if the server
+   *   sends no PINs to it, or `TOO_MANY_REQUESTS`.
+   */
   async requestPin(phone: string, country = ''): Promise<PinRequest> {
-    const secret = random(32)
+    const secret = randomBytes(32)
     const { user } = await this.accounts.requestPin({ phone, secret, country })
     return { user, secret }
   }
 
   /**
-   * Makes this device the only one of the account. `lock` is the code of its registration lock.
+   * Verifies a PIN and makes this the account's only device.
    *
-   * While `isRemoved` is true, this and `link` sign the same user in again, and keep the chats. They throw for another user.
+   * While `isRemoved` is true, this method and `linkDevice` sign the same user back in and keep the
+   * chats.
+   *
+   * @param lock The registration lock code, if the account has one.
+   * @throws {@link ServerError} `WRONG_PIN`, `PIN_EXPIRED`, or `LOCKED` if the lock code is missing
+   *   or wrong.
+   * @throws Error if the device is already signed in or the store belongs to another user.
    */
   async signUp(request: PinRequest, pin: string, deviceName: string, lock = ''): Promise<Account> {
-    const key = await this.#keyFor(request.user)
+    const key = await this.#pendingDeviceKey(request.user)
     const { device } = await this.accounts.verifyPin({ ...request, pin, deviceName, key, lock })
-    return this.#enter({ user: request.user, device, key, deviceName })
-  }
-
-  /** Adds this device to an account, with a code that another device shows. With `country`, `number` may be a national one. */
-  async link(number: string, code: string, deviceName: string, country = ''): Promise<Account> {
-    const user = number.replace(/\s/g, '')
-    const key = await this.#keyFor(user)
-    const { device, user: id } = await this.accounts.linkDevice({ user, code, deviceName, key, country })
-    return this.#enter({ user: id || user, device, key, deviceName })
+    return this.#completeSignIn({ user: request.user, device, key, deviceName })
   }
 
   /**
-   * Adds this device to the account of one of the app's users, with a token of the app's backend. The token is used only if this store has
-   * no device yet, or if that was removed; its chats then stay. The name gets an ending, because each device of an account has its own.
+   * Adds this device to an account, using a link code from another device.
    *
-   * Throws if the store belongs to another user. Give each user a store: `open({ name: userOf(token) })`.
+   * @param country ISO 3166-1 alpha-2 code, if `phone` is in national format.
+   * @throws {@link ServerError} if the code is rejected.
+   * @throws Error if the device is already signed in or the store belongs to another user.
+   */
+  async linkDevice(
+    phone: string,
+    code: string,
+    deviceName: string,
+    country = '',
+  ): Promise<Account> {
+    const user = phone.replace(/\s/g, '')
+    const key = await this.#pendingDeviceKey(user)
+    const { device, user: id } = await this.accounts.linkDevice({
+      user,
+      code,
+      deviceName,
+      key,
+      country,
+    })
+    return this.#completeSignIn({ user: id || user, device, key, deviceName })
+  }
+
+  /**
+   * Signs in one of your application's users with a token issued by your backend.
+   *
+   * The token is used only if the store has no device yet or its device was removed, in which case
+   * the chats are kept. Give each user their own store: `open({ name: userIdFromToken(token) })`.
+   *
+   * @param name The device name. A suffix is appended, because names are unique within an account.
+   * @throws {@link ServerError} if the token is rejected.
+   * @throws Error if the token is malformed or the store belongs to another user.
    */
   async logIn(token: string, name: string): Promise<Account> {
-    const user = userOf(token)
-    const known = await this.#options.store.write((rows) => deviceOrKey(rows, user, this.isRemoved ? this.#account : undefined))
-    if (!(known instanceof Uint8Array)) {
-      this.#setAccount(known)
-      return known
+    const user = userIdFromToken(token)
+    const existing = await this.#options.store.write((tx) =>
+      deviceOrKey(tx, user, this.isRemoved ? this.#account : undefined),
+    )
+    if (!(existing instanceof Uint8Array)) {
+      this.#setAccount(existing)
+      return existing
     }
-    const deviceName = `${name}-${await endingOf(known)}`
-    const answer = await this.accounts.tokenLogin({ token, deviceName, key: known })
-    if (answer.user !== user) throw new Error(OTHER_USER)
-    return this.#enter({ user, device: answer.device, key: known, deviceName })
+    const deviceName = `${name}-${await deviceNameSuffix(existing)}`
+    const response = await this.accounts.tokenLogin({ token, deviceName, key: existing })
+    if (response.user !== user) throw new Error(WRONG_USER_MESSAGE)
+    return this.#completeSignIn({ user, device: response.device, key: existing, deviceName })
   }
 
   /**
-   * Removes this device from the account, and deletes everything that is stored here, also its key.
+   * Removes this device from its account and deletes all local data, including the device key.
    *
-   * Returns false if no node could be reached within 5 s. The account then lists the device until another one removes it.
+   * @returns False if no node could be reached within 5 s. The account then lists the device until
+   *   another device removes it.
    */
   async signOut(): Promise<boolean> {
     const isRemoved = !this.#account || this.isRemoved || (await this.#removeDevice())
-    await this.#options.store.erase()
+    await this.#options.store.clear()
     this.#setAccount(undefined)
-    this.#owner.tell({ is: 'account' })
+    this.#election.broadcast({ type: 'account' })
     return isRemoved
   }
 
-  /** The phone numbers that have an account. Without `country`, numbers without a country code are of this user's country. */
+  /**
+   * Returns those of `phones` that have an account.
+   *
+   * @param country ISO 3166-1 alpha-2 code for numbers without a country code. Defaults to the
+   *   user's own country.
+   * @throws {@link ServerError}
+   */
   async findContacts(phones: string[], country = ''): Promise<FoundContact[]> {
     const found: FoundContact[] = []
-    for (let at = 0; at < phones.length; at += PHONES_MAX) {
-      found.push(...(await this.accounts.findContacts({ phones: phones.slice(at, at + PHONES_MAX), country })).contacts)
+    for (let offset = 0; offset < phones.length; offset += PHONES_MAX) {
+      found.push(
+        ...(
+          await this.accounts.findContacts({
+            phones: phones.slice(offset, offset + PHONES_MAX),
+            country,
+          })
+        ).contacts,
+      )
     }
     return found
   }
 
-  /** Blocks a person, or ends the block. A blocked person reaches this user no more, and sees them neither online nor typing. */
+  /**
+   * Blocks or unblocks a user. A blocked user cannot message this user or see their presence or
+   * typing.
+   *
+   * @throws {@link ServerError}
+   */
   async setBlocked(user: string, isBlocked: boolean): Promise<void> {
     await this.accounts.setBlocked({ user, blocked: isBlocked })
-    await this.#change([user], (rows) => updatePerson(rows, user, { isBlocked }))
-    if (isBlocked) this.#online.delete(user)
-    else this.askPresence(user)
-  }
-
-  /** Lets a person who has asked for it see when this user is online, or ends that. All devices of this user learn the choice. */
-  async setPresenceShared(user: string, isShared: boolean): Promise<void> {
-    if (!isShared) this.#tellPresence(false, user)
-    const { name = '', groups = [] } = (await this.accounts.listContacts({})).contacts.find((contact) => contact.user === user) ?? {}
-    await this.accounts.subscribe({ user, step: isShared ? Subscription.SUBSCRIBED : Subscription.UNSUBSCRIBED })
-    const others = groups.filter((group) => group !== PRESENCE_HIDDEN)
-    await this.accounts.setContact({ user, name, groups: isShared ? others : [...others, PRESENCE_HIDDEN] })
-  }
-
-  /** All chats, the latest first. */
-  async chats(): Promise<ChatEntry[]> {
-    const chats = await this.#options.store.read(async (rows) => Promise.all((await rows.scan('chats')).map((chat) => entryOf(rows, chat))))
-    for (const { id, person } of chats) this.#people.want(id, person)
-    return chats.sort((a, b) => Number(!!b.isPinned) - Number(!!a.isPinned) || b.atMs - a.atMs)
-  }
-
-  async chat(id: string): Promise<ChatEntry> {
-    const entry = await this.#options.store.read(async (rows) => entryOf(rows, await chatOf(rows, id, 0)))
-    this.#people.want(id, entry.person)
-    return entry
-  }
-
-  /** Asks for the name and picture of a person or group again. Otherwise they are kept for an hour. */
-  refresh(id: string): void {
-    this.#people.want(id, undefined)
-  }
-
-  /** The last messages of a chat, or the last ones before the message with the order `before`. The oldest comes first. */
-  async messages(chat: string, limit: number, before = Infinity): Promise<MessageEntry[]> {
-    const range = { first: [chat], last: [chat, before - 1], isBackwards: true, limit }
-    return (await this.#options.store.read(async (rows) => withQuotes(rows, await rows.scan('messages', range)))).reverse()
-  }
-
-  /** The first messages of a chat from the one with the order `from` on. */
-  async messagesFrom(chat: string, from: number, limit: number): Promise<MessageEntry[]> {
-    const range = { first: [chat, from], last: [chat, Infinity], limit }
-    return this.#options.store.read(async (rows) => withQuotes(rows, await rows.scan('messages', range)))
-  }
-
-  /** The latest messages that contain all words of `term`, ignoring case and accents; at most `max`. The search ends early if `signal` is aborted. */
-  async search(term: string, max: number, signal?: AbortSignal): Promise<MessageEntry[]> {
-    // Normalization takes quadratic time for a run of combining marks.
-    const folded = (text: string): string => text.replace(/\p{M}{8,}/gu, '').normalize('NFD').replace(/[\u0300-\u036f]/g, '').toLocaleLowerCase()
-    const words = folded(term).split(/\s+/)
-    const matches = (text: string): boolean => words.every((word) => text.includes(word))
-    let found: Message[] = []
-    for (let first: [string, number] | undefined = ['', 0]; first && !signal?.aborted; ) {
-      const range = { first, limit: SEARCH_PAGE }
-      const page: Message[] = await this.#options.store.read((rows) => rows.scan('messages', range))
-      found.push(...page.filter(({ content }) => matches(folded(textOf(content)))))
-      found = found.sort((a, b) => b.atMs - a.atMs).slice(0, max)
-      const last = page.at(-1)
-      first = last && [last.chat, last.order + 1]
-    }
-    return this.#options.store.read((rows) => withQuotes(rows, found))
-  }
-
-  /** Stores a message or a file, and sends it as soon as there is a connection. Throws `SignedOut` if the device was removed. */
-  async send(chat: string, draft: Draft | Attachment | string): Promise<void> {
-    const what = typeof draft === 'string' ? { is: 'text' as const, text: draft } : draft.is === 'file' ? await inMemory(draft) : draft
-    await this.#write(chat, (rows, account) => write(rows, account, chat, what, crypto.randomUUID(), Date.now()))
+    await this.#update([user], (tx) => updateProfile(tx, user, { isBlocked }))
+    if (isBlocked) this.#onlineDevices.delete(user)
+    else this.requestPresence(user)
   }
 
   /**
-   * Answers the messages of others with what `work` returns; nothing is no answer, and neither is an exception or a wait of 5 minutes.
-   * Up to 64 chats are served at a time, each in order. The answers of other programs are skipped.
-   * Each message gets one answer, also after a crash. Returns the function that ends it.
+   * Grants or revokes a user's request to see this user's presence. The choice syncs to all of this
+   * user's devices.
+   *
+   * @throws {@link ServerError}
    */
-  answer(work: (message: MessageEntry) => Answer | Promise<Answer>): () => void {
+  async setPresenceShared(user: string, isShared: boolean): Promise<void> {
+    if (!isShared) this.#sendPresence(false, user)
+    const { name = '', groups = [] } =
+      (await this.accounts.listContacts({})).contacts.find((contact) => contact.user === user) ?? {}
+    await this.accounts.subscribe({
+      user,
+      action: isShared ? Subscription.SUBSCRIBED : Subscription.UNSUBSCRIBED,
+    })
+    const others = groups.filter((group) => group !== PRESENCE_HIDDEN)
+    await this.accounts.setContact({
+      user,
+      name,
+      groups: isShared ? others : [...others, PRESENCE_HIDDEN],
+    })
+  }
+
+  /** Returns all chats: pinned ones first, then by most recent activity. */
+  async getChats(): Promise<ChatView[]> {
+    const chats = await this.#options.store.read(async (tx) =>
+      Promise.all((await tx.scan('chats')).map((chat) => toChatView(tx, chat))),
+    )
+    for (const { id, profile } of chats) this.#profiles.fetchIfStale(id, profile)
+    return chats.sort(
+      (a, b) => Number(!!b.isPinned) - Number(!!a.isPinned) || b.timestampMs - a.timestampMs,
+    )
+  }
+
+  /** Returns the chat with a user or group, or an empty one if nothing is stored yet. */
+  async getChat(id: string): Promise<ChatView> {
+    const entry = await this.#options.store.read(async (tx) =>
+      toChatView(tx, await getOrCreateChat(tx, id, 0)),
+    )
+    this.#profiles.fetchIfStale(id, entry.profile)
+    return entry
+  }
+
+  /** Refetches the name and avatar of a user or group. They are otherwise cached for an hour. */
+  refreshProfile(id: string): void {
+    this.#profiles.fetchIfStale(id, undefined)
+  }
+
+  /**
+   * Returns the last `limit` messages of a chat, oldest first.
+   *
+   * @param before Only return messages whose `sortKey` is less than this.
+   */
+  async getMessages(chat: string, limit: number, before = Infinity): Promise<MessageView[]> {
+    const range = { first: [chat], last: [chat, before - 1], reverse: true, limit }
+    return (
+      await this.#options.store.read(async (tx) => withQuotes(tx, await tx.scan('messages', range)))
+    ).reverse()
+  }
+
+  /**
+   * Returns up to `limit` messages of a chat, oldest first, starting at the sort key `from`
+   * (inclusive).
+   */
+  async getMessagesFrom(chat: string, from: number, limit: number): Promise<MessageView[]> {
+    const range = { first: [chat, from], last: [chat, Infinity], limit }
+    return this.#options.store.read(async (tx) => withQuotes(tx, await tx.scan('messages', range)))
+  }
+
+  /**
+   * Returns the `max` most recent messages that contain every word of `query`, ignoring case and
+   * accents. Stops early if `signal` is aborted.
+   */
+  async search(query: string, max: number, signal?: AbortSignal): Promise<MessageView[]> {
+    // Normalization takes quadratic time for a run of combining marks.
+    const fold = (text: string): string =>
+      text
+        .replace(/\p{M}{8,}/gu, '')
+        .normalize('NFD')
+        .replace(/[\u0300-\u036f]/g, '')
+        .toLocaleLowerCase()
+    const terms = fold(query).split(/\s+/)
+    const matches = (text: string): boolean => terms.every((word) => text.includes(word))
+    let found: Message[] = []
+    for (let first: [string, number] | undefined = ['', 0]; first && !signal?.aborted; ) {
+      const range = { first, limit: SEARCH_PAGE_SIZE }
+      const page: Message[] = await this.#options.store.read((tx) => tx.scan('messages', range))
+      found.push(...page.filter(({ content }) => matches(fold(getText(content)))))
+      found = found.sort((a, b) => b.timestampMs - a.timestampMs).slice(0, max)
+      const last = page.at(-1)
+      first = last && [last.chat, last.sortKey + 1]
+    }
+    return this.#options.store.read((tx) => withQuotes(tx, found))
+  }
+
+  /**
+   * Stores a message or file in the outbox and sends it as soon as there is a connection. Resolves
+   * once it is stored; the outcome is reported in {@link Message.status}.
+   *
+   * @throws {@link SignedOutError} if the device was removed from its account.
+   * @throws {@link NotSentYetError} if the draft refers to a message that the server has not
+   *   accepted yet.
+   * @throws Error if the device has no account, `chat` is `SYSTEM_CHAT`, or the store fails (see
+   *   `isStoreFull`).
+   */
+  async send(chat: string, draft: Draft | Attachment | string): Promise<void> {
+    const normalized =
+      typeof draft === 'string'
+        ? { type: 'text' as const, text: draft }
+        : draft.type === 'file'
+          ? await readAttachment(draft)
+          : draft
+    await this.#updateAndSend(chat, (tx, account) =>
+      enqueueMessage(tx, account, chat, normalized, crypto.randomUUID(), Date.now()),
+    )
+  }
+
+  /**
+   * Calls `handler` for each incoming message and sends its return value as the reply. Each message
+   * gets exactly one reply, even across crashes.
+   *
+   * No reply is sent if the handler returns nothing, throws, or takes longer than 5 minutes. Up to
+   * 64 chats are handled concurrently, each in order. Replies from other bots are skipped.
+   *
+   * @returns A function that stops the handler.
+   */
+  onMessage(handler: (message: MessageView) => BotReply | Promise<BotReply>): () => void {
     const { store } = this.#options
-    const bot = new Bot({ store, work: async (message) => work(await store.read((rows) => withQuote(rows, message))), write: (chat, change) => this.#write(chat, change) })
+    const bot = new Bot({
+      store,
+      handler: async (message) => handler(await store.read((tx) => withQuote(tx, message))),
+      write: (chat, fn) => this.#updateAndSend(chat, fn),
+    })
     this.#bots.add(bot)
-    void store.read((rows) => rows.scan('chats')).then((chats) => bot.check(chats.map(({ id }) => id)))
+    void store
+      .read((tx) => tx.scan('chats'))
+      .then((chats) => bot.schedule(chats.map(({ id }) => id)))
     return () => {
       this.#bots.delete(bot)
-      bot.end()
+      bot.stop()
     }
   }
 
-  /** Sends a refused, expired or unknown message again, as a new one. */
-  async sendAgain({ chat, order }: Message): Promise<void> {
-    await this.#write(chat, (rows, account) => writeAgain(rows, account, chat, order, crypto.randomUUID(), Date.now()))
+  /**
+   * Resends a rejected, expired or unknown-status message as a new message.
+   *
+   * @throws {@link SignedOutError} if the device was removed from its account.
+   * @throws {@link NotSentYetError} if it replies to a message that the server has not accepted.
+   * @throws Error if the device has no account.
+   */
+  async resend({ chat, sortKey }: Message): Promise<void> {
+    await this.#updateAndSend(chat, (tx, account) =>
+      enqueueResend(tx, account, chat, sortKey, crypto.randomUUID(), Date.now()),
+    )
   }
 
-  /** The file of a message, if this device has it. */
-  async file({ chat, order }: Pick<Message, 'chat' | 'order'>): Promise<Blob | undefined> {
-    return this.#options.store.read(async (rows) => {
-      const [stored, message] = [await rows.get('files', [chat, order]), await rows.get('messages', [chat, order])]
-      return stored && message?.content.is === 'file' ? new Blob([stored.bytes as BlobPart], { type: message.content.file.type }) : undefined
+  /** Returns the file of a message, or `undefined` if it is not on this device. */
+  async getFile({ chat, sortKey }: Pick<Message, 'chat' | 'sortKey'>): Promise<Blob | undefined> {
+    return this.#options.store.read(async (tx) => {
+      const [stored, message] = [
+        await tx.get('files', [chat, sortKey]),
+        await tx.get('messages', [chat, sortKey]),
+      ]
+      return stored && message?.content.type === 'file'
+        ? new Blob([stored.bytes as BlobPart], { type: message.content.file.mimeType })
+        : undefined
     })
   }
 
-  /** Loads the file of a message. Pictures are loaded without this. */
-  async load({ chat, order, content }: Message): Promise<void> {
-    if (content.is === 'file' && content.file.id) await this.#write(chat, async (rows) => load(rows, chat, order, content.file))
+  /**
+   * Queues the file of a message for download. Images are downloaded automatically.
+   *
+   * @throws Error if the device has no account.
+   */
+  async download({ chat, sortKey, content }: Message): Promise<void> {
+    if (content.type === 'file' && content.file.id)
+      await this.#updateAndSend(chat, async (tx) =>
+        enqueueDownload(tx, chat, sortKey, content.file),
+      )
   }
 
-  /** Deletes a message on this device only. One that is not sent yet is not sent any more. */
-  async remove({ chat, order }: Pick<Message, 'chat' | 'order'>): Promise<void> {
-    await this.#write(chat, (rows) => remove(rows, chat, order))
+  /**
+   * Deletes a message on this device only. If it has not been sent yet, it never will be.
+   *
+   * @throws Error if the device has no account.
+   */
+  async deleteLocally({ chat, sortKey }: Pick<Message, 'chat' | 'sortKey'>): Promise<void> {
+    await this.#updateAndSend(chat, (tx) => deleteMessage(tx, chat, sortKey))
   }
 
-  /** The person has seen all messages of a chat. */
+  /**
+   * Marks all messages of a chat as read, on all of the user's devices.
+   *
+   * @throws Error if the device has no account.
+   */
   async markRead(chat: string): Promise<void> {
-    // Without this check, a page that marks each change as read would never rest.
-    if (!(await this.#options.store.read((rows) => rows.get('chats', chat)))?.unread) return
-    await this.#write(chat, async (rows) => rows.put('chats', { ...(await chatOf(rows, chat, Date.now())), unread: 0 }))
+    // Without this check, a page that calls `markRead` on every change would loop forever.
+    if (!(await this.#options.store.read((tx) => tx.get('chats', chat)))?.unread) return
+    await this.#updateAndSend(chat, async (tx) =>
+      tx.put('chats', { ...(await getOrCreateChat(tx, chat, Date.now())), unread: 0 }),
+    )
   }
 
-  /** Changes what this device keeps about a chat. */
-  async change(chat: string, change: Partial<Pick<Chat, 'draft' | 'isPinned' | 'isMuted' | 'isArchived' | 'isAsking' | 'hasLeft' | 'onlyAdminsPost'>>): Promise<void> {
-    await this.#change([chat], async (rows) => {
-      rows.put('chats', { ...(await chatOf(rows, chat, Date.now())), ...change })
-      if (change.isAsking === false && !isGroup(chat)) await updatePerson(rows, chat, { isContact: true })
+  /** Updates the local state of a chat. `isMessageRequest: false` accepts a message request. */
+  async updateChat(
+    chat: string,
+    patch: Partial<
+      Pick<
+        Chat,
+        | 'draft'
+        | 'isPinned'
+        | 'isMuted'
+        | 'isArchived'
+        | 'isMessageRequest'
+        | 'hasLeft'
+        | 'onlyAdminsPost'
+      >
+    >,
+  ): Promise<void> {
+    await this.#update([chat], async (tx) => {
+      tx.put('chats', { ...(await getOrCreateChat(tx, chat, Date.now())), ...patch })
+      if (patch.isMessageRequest === false && !isGroup(chat))
+        await updateProfile(tx, chat, { isContact: true })
     })
-    // A stranger gets a read mark only when accepted.
-    if (change.isAsking === false) this.#tell({ is: 'work', chat })
+    // Read receipts are withheld until a message request is accepted.
+    if (patch.isMessageRequest === false) this.#broadcast({ type: 'flush', chat })
   }
 
-  /** Tells a person, or a group, that this user is writing. It may be lost. */
-  typing(chat: string, isTyping: boolean): void {
-    this.#tell({ is: 'tell-typing', chat, isTyping })
+  /** Sends a best-effort typing notification to a user or group. */
+  sendTyping(chat: string, isTyping: boolean): void {
+    this.#broadcast({ type: 'send-typing', chat, isTyping })
   }
 
-  /** Whether a person is there now, as far as this user may see it. `askPresence` finds out. */
+  /** Whether a user is online, as far as this user is allowed to see. See `requestPresence`. */
   isOnline(user: string): boolean {
-    return (this.#online.get(user)?.size ?? 0) > 0
+    return (this.#onlineDevices.get(user)?.size ?? 0) > 0
   }
 
-  /** Asks whether a person is there. An answer is a change. */
-  askPresence(user: string): void {
-    this.#tellPresence(this.#isPresent, user)
+  /** Requests a user's presence. The response arrives as a `presence` event. */
+  requestPresence(user: string): void {
+    this.#sendPresence(this.#isPresent, user)
   }
 
-  /** Tells the contacts that may see it whether a person uses this page. */
-  present(isPresent: boolean): void {
+  /** Publishes to subscribed contacts whether the user is active in this tab. */
+  setPresence(isPresent: boolean): void {
     this.#isPresent = isPresent
-    this.#tellPresence(isPresent)
+    this.#sendPresence(isPresent)
   }
 
-  /** How many messages are not sent yet. */
-  async waiting(): Promise<number> {
-    return this.#options.store.read(async (rows) => {
-      const [queued, transfers] = [await rows.scan('outbox'), await rows.scan('transfers')]
-      return queued.filter(({ statusOf }) => !statusOf).length + transfers.filter(({ is }) => is === 'upload').length
+  /** Returns the number of messages that have not been sent yet. */
+  async pendingCount(): Promise<number> {
+    return this.#options.store.read(async (tx) => {
+      const [queued, transfers] = [await tx.scan('outbox'), await tx.scan('transfers')]
+      return (
+        queued.filter(({ statusOf }) => !statusOf).length +
+        transfers.filter(({ type }) => type === 'upload').length
+      )
     })
   }
 
-  /** To be called when the network is back, or the page is visible again. */
-  check(): void {
-    this.#link?.check()
+  /**
+   * Reconnects immediately, or pings the server if already connected. Call it when the network
+   * returns or the page becomes visible.
+   */
+  reconnect(): void {
+    this.#reconnector?.reconnect()
   }
 
+  /** Disconnects, stops all message handlers and closes the store. Unsent messages are kept. */
   close(): void {
-    this.#connection = { is: 'offline' }
-    for (const bot of this.#bots) bot.end()
-    this.#people.forget()
-    this.#owner.close()
+    this.#connection = { type: 'offline' }
+    for (const bot of this.#bots) bot.stop()
+    this.#profiles.reset()
+    this.#election.close()
     this.#options.store.close()
   }
 
-  /** Changes a chat, and sends what is new in it. */
-  async #write(chat: string, work: Work): Promise<void> {
-    if (!(await this.#change([chat], work))) throw new Error('this device has no account')
-    this.#tell({ is: 'work', chat })
+  /** Runs `fn` in a write transaction, then sends the chat's new messages. */
+  async #updateAndSend(chat: string, fn: TransactionFn): Promise<void> {
+    if (!(await this.#update([chat], fn)))
+      throw new Error('this device has no account: sign in first')
+    this.#broadcast({ type: 'flush', chat })
   }
 
-  /** Returns false, and stores nothing, if there is no account: another page may have signed out. */
-  async #change(chats: string[], work: Work): Promise<boolean> {
-    const isStored = await this.#options.store.write(async (rows) => {
-      const account = await value(rows, 'account')
-      if (account) await work(rows, account)
+  /**
+   * Returns false and stores nothing if there is no account, for example because another tab signed
+   * out.
+   */
+  async #update(chats: string[], fn: TransactionFn): Promise<boolean> {
+    const isStored = await this.#options.store.write(async (tx) => {
+      const account = await getMetadata(tx, 'account')
+      if (account) await fn(tx, account)
       return account !== undefined
     })
-    if (isStored && chats.length > 0) this.#tell({ is: 'changed', chats })
+    if (isStored && chats.length > 0) this.#broadcast({ type: 'changed', chats })
     return isStored
   }
 
-  /** Another device may have renamed this one. */
+  /** Looks up the device name first, because another device may have renamed this one. */
   async #removeDevice(): Promise<boolean> {
-    const signal = AbortSignal.timeout(SIGN_OUT_WITHIN_MS)
+    const signal = AbortSignal.timeout(SIGN_OUT_TIMEOUT_MS)
     try {
       const { devices } = await this.accounts.listDevices({}, { signal })
-      await this.accounts.removeDevice({ name: devices.find(({ isCaller }) => isCaller)?.name }, { signal })
+      await this.accounts.removeDevice(
+        { name: devices.find(({ isCaller }) => isCaller)?.name },
+        { signal },
+      )
       return true
     } catch (error) {
-      // It may be removed already, for instance by a call whose answer was lost.
-      return error instanceof Refusal && isRemoval(error.code)
+      // The device may already be removed, for example by a call whose response was lost.
+      return error instanceof ServerError && isDeviceRemovedCode(error.code)
     }
   }
 
-  /** The key of a device that is being added. It is stored before it is sent, so that a repeated call has the same one. */
-  async #keyFor(user: string): Promise<Uint8Array<ArrayBuffer>> {
-    return this.#options.store.write(async (rows) => {
-      // The cursor of one account would acknowledge the messages of another one.
-      const account = await value(rows, 'account')
-      if (account && !(this.isRemoved && isSame(account, this.#account))) throw new Error('this device has an account: sign out first')
-      if (account && account.user !== user) throw new Error(OTHER_USER)
-      return joiningKey(rows, user)
+  /**
+   * Returns the key for a device being added. It is stored before it is sent, so that a retry uses
+   * the same key.
+   */
+  async #pendingDeviceKey(user: string): Promise<Uint8Array<ArrayBuffer>> {
+    return this.#options.store.write(async (tx) => {
+      // One account's cursor would acknowledge another account's messages.
+      const account = await getMetadata(tx, 'account')
+      if (account && !(this.isRemoved && isSameDevice(account, this.#account)))
+        throw new Error('this device is already signed in: sign out first')
+      if (account && account.user !== user) throw new Error(WRONG_USER_MESSAGE)
+      return getOrCreatePendingKey(tx, user)
     })
   }
 
-  async #enter(account: Account): Promise<Account> {
+  async #completeSignIn(account: Account): Promise<Account> {
     const { store, nodes } = this.#options
-    await store.write(async (rows) => {
-      const before = await value(rows, 'account')
-      if (before && before.user !== account.user) throw new Error(OTHER_USER)
-      if (before && !isSame(before, account)) await forgetDevice(rows, before)
-      keep(rows, 'account', account)
-      rows.delete('values', 'joining')
+    await store.write(async (tx) => {
+      const previous = await getMetadata(tx, 'account')
+      if (previous && previous.user !== account.user) throw new Error(WRONG_USER_MESSAGE)
+      if (previous && !isSameDevice(previous, account)) await resetDeviceState(tx, previous)
+      setMetadata(tx, 'account', account)
+      tx.delete('metadata', 'pendingKey')
     })
-    // The people whom this user knows are no strangers to this device. Without the list, they are shown as strangers at first.
-    const calls = callsOf(nodes, () => account)
-    const [known, blocked] = await Promise.all([calls.listContacts({}).catch(() => undefined), calls.listBlocked({}).catch(() => undefined)])
-    await store.write(async (rows) => {
-      for (const contact of known?.contacts ?? []) await keepContact(rows, contact)
+    // Import the contact list. If that fails, contacts are initially shown as strangers.
+    const client = createAccountsClient(nodes, () => account)
+    const [contacts, blocked] = await Promise.all([
+      client.listContacts({}).catch(() => undefined),
+      client.listBlocked({}).catch(() => undefined),
+    ])
+    await store.write(async (tx) => {
+      for (const contact of contacts?.contacts ?? []) await storeContact(tx, contact)
       if (!blocked) return
-      for (const person of await rows.scan('people')) if (person.isBlocked) rows.put('people', { ...person, isBlocked: false })
-      for (const user of blocked.users) await updatePerson(rows, user, { isBlocked: true })
+      for (const profile of await tx.scan('profiles'))
+        if (profile.isBlocked) tx.put('profiles', { ...profile, isBlocked: false })
+      for (const user of blocked.users) await updateProfile(tx, user, { isBlocked: true })
     })
     this.#setAccount(account)
-    this.#owner.tell({ is: 'account' })
+    this.#election.broadcast({ type: 'account' })
     return account
   }
 
   #setAccount(account: Account | undefined): void {
-    if (isSame(account, this.#account)) return
+    if (isSameDevice(account, this.#account)) return
     this.#account = account
     this.#accountChange.abort()
     this.#accountChange = new AbortController()
-    this.#people.forget()
-    if (!account || this.#connection.is === 'ended') this.#hear({ is: 'connection', state: { is: 'offline' } })
-    this.#emit({ is: 'account' })
+    this.#profiles.reset()
+    if (!account || this.#connection.type === 'ended')
+      this.#handleTabMessage({ type: 'connection', state: { type: 'offline' } })
+    this.#emit({ type: 'account' })
   }
 
-  /** Connects each account that this device gets, for as long as this page owns the session. */
-  async #own(owned: AbortSignal): Promise<void> {
+  /** Keeps the current account connected for as long as this tab is the leader. */
+  async #lead(leadership: AbortSignal): Promise<void> {
     const { store, nodes, isBackground, connect = (url) => new WebSocket(url) } = this.#options
-    while (!owned.aborted) {
+    while (!leadership.aborted) {
       const account = this.#account
       const replaced = new AbortController()
-      const change = this.#accountChange.signal
-      const lost = AbortSignal.any([owned, change, replaced.signal])
-      const ended = new Promise((resolve) => lost.addEventListener('abort', resolve))
-      const link = account && new Link({ store, account, nodes, lost, connect, isBackground, tell: (told) => this.#tell(told) })
-      this.#link = link
-      link?.tellPresence(this.#isPresent)
-      // After a final goodbye the lock stays with this page, so that no other one tries the same in vain.
-      if (!link || (await link.run())) await ended
-      if (this.#link === link) this.#link = undefined
-      if (lost.aborted) continue
-      // The store has another account, or another holder. In the second case the page queues for the lock again.
+      const accountChanged = this.#accountChange.signal
+      const stopSignal = AbortSignal.any([leadership, accountChanged, replaced.signal])
+      const stopped = new Promise((resolve) => stopSignal.addEventListener('abort', resolve))
+      const reconnector =
+        account &&
+        new Reconnector({
+          store,
+          account,
+          nodes,
+          stopSignal,
+          connect,
+          isBackground,
+          broadcast: (message) => this.#broadcast(message),
+        })
+      this.#reconnector = reconnector
+      reconnector?.sendPresence(this.#isPresent)
+      // After a non-retryable goodbye this tab keeps the lock, so that other tabs do not hit the
+      // same error.
+      if (!reconnector || (await reconnector.run())) await stopped
+      if (this.#reconnector === reconnector) this.#reconnector = undefined
+      if (stopSignal.aborted) continue
+      // The store has a different account or a different leader. In the latter case, queue for the
+      // lock again.
       replaced.abort()
       await this.#readAccount()
-      if (!change.aborted) return
+      if (!accountChanged.aborted) return
     }
   }
 
   async #readAccount(): Promise<void> {
-    this.#setAccount(await this.#options.store.read((rows) => value(rows, 'account')))
+    this.#setAccount(await this.#options.store.read((tx) => getMetadata(tx, 'account')))
   }
 
-  /** Tells this page and the others. */
-  #tell(told: Told): void {
-    this.#owner.tell(told)
-    this.#hear(told)
+  /** Delivers a message to this tab and all others. */
+  #broadcast(message: TabMessage): void {
+    this.#election.broadcast(message)
+    this.#handleTabMessage(message)
   }
 
-  #hear(told: Told): void {
-    switch (told.is) {
+  #handleTabMessage(message: TabMessage): void {
+    switch (message.type) {
       case 'opened':
-        return this.#link?.report()
+        this.#reconnector?.broadcastState()
+        return
       case 'account':
-        return void this.#readAccount().catch((error) => console.error('Roost cannot read its account', error))
-      case 'work':
-        return this.#link?.wake(told.chat)
-      case 'tell-typing':
-        return this.#signal(told.chat, (link) => link.tellTyping(told.chat, told.isTyping))
+        return void this.#readAccount().catch((error) =>
+          console.error('Roost: failed to read the account', error),
+        )
+      case 'flush':
+        this.#reconnector?.flushChat(message.chat)
+        return
+      case 'send-typing':
+        this.#sendEphemeral(message.chat, (reconnector) =>
+          reconnector.sendTyping(message.chat, message.isTyping),
+        )
+        return
       case 'profile':
-        return this.#link && this.refresh(told.user)
-      case 'tell-presence':
-        this.#signal(told.to, (link) => link.tellPresence(told.isOnline, told.to))
-        // Another page was left, and this one is in use.
-        if (!told.to && !told.isOnline && this.#isPresent) this.#tellPresence(true)
+        if (this.#reconnector) this.refreshProfile(message.user)
+        return
+      case 'send-presence':
+        this.#sendEphemeral(message.to, (reconnector) =>
+          reconnector.sendPresence(message.isOnline, message.to),
+        )
+        // Another tab went inactive, but this one is still active.
+        if (!message.to && !message.isOnline && this.#isPresent) this.#sendPresence(true)
         return
       case 'presence': {
-        const devices = this.#online.get(told.user) ?? new Set()
-        this.#online.set(told.user, devices)
-        if (told.isOnline) devices.add(told.device)
-        else devices.delete(told.device)
-        return this.#emit(told)
+        const devices = this.#onlineDevices.get(message.user) ?? new Set()
+        this.#onlineDevices.set(message.user, devices)
+        if (message.isOnline) devices.add(message.device)
+        else devices.delete(message.device)
+        this.#emit(message)
+        return
       }
       case 'connection':
-        this.#connection = told.state
-        if (told.state.is !== 'online') this.#online.clear()
-        this.#people.wake()
-        return this.#emit(told)
+        this.#connection = message.state
+        if (message.state.type !== 'online') this.#onlineDevices.clear()
+        this.#profiles.schedule()
+        this.#emit(message)
+        return
       case 'changed':
-        for (const bot of this.#bots) bot.check(told.chats)
-        return this.#emit(told)
+        for (const bot of this.#bots) bot.schedule(message.chats)
+        this.#emit(message)
+        return
       case 'typing':
       case 'progress':
-        return this.#emit(told)
-      case 'who':
-      case 'me':
+        this.#emit(message)
+        return
+      case 'ping':
+      case 'pong':
         return
     }
   }
 
-  /** Sends a signal unless its recipient is blocked. The server checks that only for presence without a recipient. */
-  #signal(to: string | undefined, send: (link: Link) => void): void {
-    const link = this.#link
-    if (!link || !to) return link && send(link)
-    this.#options.store.read((rows) => rows.get('people', to)).then((person) => person?.isBlocked || send(link), console.warn)
+  /**
+   * Sends an ephemeral event unless its recipient is blocked. The server checks this only for
+   * broadcast presence.
+   */
+  #sendEphemeral(to: string | undefined, send: (reconnector: Reconnector) => void): void {
+    const reconnector = this.#reconnector
+    if (!reconnector) return
+    if (!to) {
+      send(reconnector)
+      return
+    }
+    this.#options.store
+      .read((tx) => tx.get('profiles', to))
+      .then((profile) => profile?.isBlocked || send(reconnector), console.warn)
   }
 
-  #tellPresence(isOnline: boolean, to?: string): void {
-    this.#signal(to, (link) => link.tellPresence(isOnline, to))
-    this.#owner.tell({ is: 'tell-presence', isOnline, to })
+  #sendPresence(isOnline: boolean, to?: string): void {
+    this.#sendEphemeral(to, (reconnector) => reconnector.sendPresence(isOnline, to))
+    this.#election.broadcast({ type: 'send-presence', isOnline, to })
   }
 
-  /** An exception of a listener must not look like a failure of the store. */
-  #emit(change: Change): void {
+  /** An exception in a listener must not be mistaken for a store failure. */
+  #emit(event: RoostEvent): void {
     for (const listener of this.#listeners) {
       try {
-        listener(change)
+        listener(event)
       } catch (error) {
-        console.error('A listener of Roost has failed', error)
+        console.error('Roost: an event listener threw', error)
       }
     }
   }
 }
 
-async function entryOf(rows: Reader, chat: Chat): Promise<ChatEntry> {
-  const last = chat.last === undefined ? undefined : await rows.get('messages', [chat.id, chat.last])
-  return { ...chat, person: await rows.get('people', chat.id), lastMessage: last && (await withQuote(rows, last)) }
+async function toChatView(tx: ReadTransaction, chat: Chat): Promise<ChatView> {
+  const last =
+    chat.lastSortKey === undefined
+      ? undefined
+      : await tx.get('messages', [chat.id, chat.lastSortKey])
+  return {
+    ...chat,
+    profile: await tx.get('profiles', chat.id),
+    lastMessage: last && (await withQuote(tx, last)),
+  }
 }
 
-const withQuotes = (rows: Reader, messages: Message[]): Promise<MessageEntry[]> => Promise.all(messages.map((message) => withQuote(rows, message)))
+const withQuotes = (tx: ReadTransaction, messages: Message[]): Promise<MessageView[]> =>
+  Promise.all(messages.map((message) => withQuote(tx, message)))
 
-async function withQuote(rows: Reader, { reply, ...message }: Message): Promise<MessageEntry> {
+async function withQuote(
+  tx: ReadTransaction,
+  { reply, ...message }: Message,
+): Promise<MessageView> {
   if (!reply) return message
-  const { content } = (reply.order === undefined ? undefined : await rows.get('messages', [message.chat, reply.order])) ?? {}
-  const isDeleted = reply.order !== undefined && (!content || content.is === 'deleted')
-  const preview = content?.is === 'file' && isPicture(content.file) ? content.file.preview : undefined
-  return { ...message, reply: { ...reply, text: content ? textOf(content) : '', preview, isDeleted } }
+  const { content } =
+    (reply.sortKey === undefined
+      ? undefined
+      : await tx.get('messages', [message.chat, reply.sortKey])) ?? {}
+  const isDeleted = reply.sortKey !== undefined && (!content || content.type === 'deleted')
+  const thumbnail =
+    content?.type === 'file' && isImage(content.file) ? content.file.thumbnail : undefined
+  return {
+    ...message,
+    reply: { ...reply, text: content ? getText(content) : '', thumbnail, isDeleted },
+  }
 }
 
-async function inMemory({ content, ...attachment }: Attachment): Promise<FileDraft> {
-  return { ...attachment, bytes: new Uint8Array(await content.arrayBuffer()), type: content.type }
+async function readAttachment({ content, ...attachment }: Attachment): Promise<FileDraft> {
+  return {
+    ...attachment,
+    bytes: new Uint8Array(await content.arrayBuffer()),
+    mimeType: content.type,
+  }
 }
 
-/** The device that a user has in this store, unless it is `removed`. Otherwise, the key for a new one. */
-async function deviceOrKey(rows: Writer, user: string, removed?: Account): Promise<Account | Uint8Array<ArrayBuffer>> {
-  const account = await value(rows, 'account')
-  if (account && account.user !== user) throw new Error(OTHER_USER)
-  return account && !isSame(account, removed) ? account : joiningKey(rows, user)
+/**
+ * Returns the user's device in this store unless it is `removed`; otherwise returns the key for a
+ * new device.
+ */
+async function deviceOrKey(
+  tx: WriteTransaction,
+  user: string,
+  removed?: Account,
+): Promise<Account | Uint8Array<ArrayBuffer>> {
+  const account = await getMetadata(tx, 'account')
+  if (account && account.user !== user) throw new Error(WRONG_USER_MESSAGE)
+  return account && !isSameDevice(account, removed) ? account : getOrCreatePendingKey(tx, user)
 }
 
-/** The next device of this store has its own place in the queue. */
-async function forgetDevice(rows: Writer, removed: Account): Promise<void> {
-  const cursor = await value(rows, 'cursor')
-  if (cursor) keep(rows, 'formerCursor', cursor)
-  for (const name of ['cursor', 'beforeJumps', 'isRemoved']) rows.delete('values', name)
-  await giveUpSent(rows, removed)
-  await showSignIn(rows, Date.now())
+/** Clears the removed device's state. The next device has its own position in the queue. */
+async function resetDeviceState(tx: WriteTransaction, removed: Account): Promise<void> {
+  const cursor = await getMetadata(tx, 'cursor')
+  if (cursor) setMetadata(tx, 'previousCursor', cursor)
+  for (const name of ['cursor', 'seqsBeforeJumps', 'isRemoved']) tx.delete('metadata', name)
+  await abandonInFlight(tx, removed)
+  await addSignInNotice(tx, Date.now())
 }
 
-async function joiningKey(rows: Writer, user: string): Promise<Uint8Array<ArrayBuffer>> {
-  const joining = await value(rows, 'joining')
-  const key = joining?.user === user ? joining.key : random(32)
-  keep(rows, 'joining', { user, key })
+async function getOrCreatePendingKey(
+  tx: WriteTransaction,
+  user: string,
+): Promise<Uint8Array<ArrayBuffer>> {
+  const pending = await getMetadata(tx, 'pendingKey')
+  const key = pending?.user === user ? pending.key : randomBytes(32)
+  setMetadata(tx, 'pendingKey', { user, key })
   return key as Uint8Array<ArrayBuffer>
 }
 
-/** The ending of a device's name. It follows from the key, so a repeated call has the same one. */
-async function endingOf(key: Uint8Array<ArrayBuffer>): Promise<string> {
+/** Derives the suffix from the key, so that a retry uses the same name. */
+async function deviceNameSuffix(key: Uint8Array<ArrayBuffer>): Promise<string> {
   return new DataView(await crypto.subtle.digest('SHA-256', key)).getUint32(0).toString(36)
 }
 
-/** The keys count, too: an account that is deleted and made again numbers its devices from 1. */
-function isSame(a: Account | undefined, b: Account | undefined): boolean {
+/** Compares keys too, because a deleted and recreated account numbers its devices from 1 again. */
+function isSameDevice(a: Account | undefined, b: Account | undefined): boolean {
   return a?.user === b?.user && a?.device === b?.device && a?.key.join() === b?.key.join()
 }
 
-function random(bytes: number): Uint8Array<ArrayBuffer> {
+function randomBytes(bytes: number): Uint8Array<ArrayBuffer> {
   return crypto.getRandomValues(new Uint8Array(bytes))
 }

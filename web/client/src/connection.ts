@@ -1,62 +1,74 @@
 /**
- * One WebSocket with one session: it carries out what the session asks for.
+ * One WebSocket with one session. Runs the effects that the session returns.
  *
- * Everything that comes from the server is stored before it is acknowledged. Work on the store is done in order, one transaction after
- * the other. After a failure nothing more is stored, because a later frame would move the cursor over what is missing.
+ * Everything from the server is stored before it is acknowledged. Store transactions run one at a
+ * time, in order. After a failure nothing more is stored, because a later frame would advance the
+ * cursor past the missing data.
  */
 
 import { toBinary } from '@bufbuild/protobuf'
-import { decoded, outgoing } from './core/body.js'
-import { takeEntries } from './core/inbox.js'
-import { answered, stamp } from './core/outbox.js'
-import { sendable, takeWelcome } from './core/restoration.js'
-import { covers, type Cursor, type Effect, fromWire, type Login, type Outgoing, Session } from './core/session.js'
+import { toOutgoing, tryDecode } from './core/body.js'
+import { applyEntries } from './core/inbox.js'
+import { applySendResponse, storeSendTimes } from './core/outbox.js'
+import { applyReceipts } from './core/receipts.js'
+import { applyWelcome, listSendable } from './core/restore.js'
+import {
+  type Cursor,
+  covers,
+  type Effect,
+  fromWire,
+  type OutgoingMessage,
+  Session,
+  type SessionParams,
+} from './core/session.js'
 import type { Account, Chat, Store } from './core/store.js'
-import { takeReceipts } from './core/ticks.js'
 import {
   ClientFrameSchema,
   type Entries,
+  type EphemeralEvent,
   type Goodbye,
   type Receipts,
-  type SendAnswer,
+  type SendResponse,
   ServerFrameSchema,
-  type Signal,
   type Welcome,
 } from './gen/roost/v1/messaging_pb.js'
-import { Replaced, type Told } from './owner.js'
+import { LeadershipLostError, type TabMessage } from './tab_leader.js'
 
-/** How long a node may take to welcome a session. */
-const OPEN_WITHIN_MS = 10_000
+/** Maximum time to wait for the server's welcome frame. */
+const HANDSHAKE_TIMEOUT_MS = 10_000
 const PROFILE_TOPIC = 'roost:profile'
 
 export interface ConnectionOptions {
-  /** Its writes fail if another page owns the session. */
+  /** Writes fail if another tab has become the leader. */
   store: Pick<Store, 'read' | 'write'>
-  login: Login & Account
-  /** Tells this page and the others. */
-  tell: (told: Told) => void
+  login: SessionParams & Account
+  /** Delivers a message to this tab and all others. */
+  broadcast: (message: TabMessage) => void
   onOpened: (welcome: Welcome) => void
-  /** There may be new files to load or to upload. */
-  onFiles: () => void
+  /** Called when there may be new files to download or upload. */
+  onTransfersChanged: () => void
 }
 
 export class Connection {
-  /** Resolves when the connection has ended and its work is stored, with the server's reason if it has given one. */
-  readonly ended: Promise<Goodbye | undefined>
+  /**
+   * Resolves once the connection is closed and pending writes have finished, with the server's
+   * goodbye, if any.
+   */
+  readonly closed: Promise<Goodbye | undefined>
   readonly #options: ConnectionOptions
   readonly #socket: WebSocket
   readonly #session: Session
-  /** The ids of the messages that the session has, until their answers are stored. */
-  readonly #sent = new Set<string>()
-  /** The chats that may have something to send. */
-  readonly #woken = new Set<string>()
-  /** The chats whose read mark waits for an acknowledgement. */
-  readonly #unmarked = new Set<string>()
-  /** The last read mark that was sent, for each chat. */
-  readonly #marked = new Map<string, Cursor>()
+  /** Ids of messages handed to the session whose responses are not stored yet. */
+  readonly #submitted = new Set<string>()
+  /** Chats with a flush already scheduled. */
+  readonly #scheduled = new Set<string>()
+  /** Chats whose read mark is waiting for an acknowledgement. */
+  readonly #pendingReadMarks = new Set<string>()
+  /** Last read mark sent, by chat. */
+  readonly #sentReadMarks = new Map<string, Cursor>()
   #state: 'opening' | 'open' | 'ended' = 'opening'
   #hasFailed = false
-  #work: Promise<void> = Promise.resolve()
+  #writeQueue: Promise<void> = Promise.resolve()
   #acknowledged?: Cursor
   #timer: ReturnType<typeof setTimeout>
   #resolve?: (goodbye: Goodbye | undefined) => void
@@ -65,168 +77,204 @@ export class Connection {
     this.#options = options
     this.#socket = socket
     this.#session = new Session(options.login, randomBits, Date.now())
-    this.ended = new Promise((resolve) => (this.#resolve = resolve))
-    this.#timer = setTimeout(() => this.end(), OPEN_WITHIN_MS)
+    this.closed = new Promise((resolve) => (this.#resolve = resolve))
+    this.#timer = setTimeout(() => this.close(), HANDSHAKE_TIMEOUT_MS)
     socket.binaryType = 'arraybuffer'
-    socket.onopen = () => this.#perform([this.#session.hello()])
-    socket.onclose = socket.onerror = () => this.end()
+    socket.onopen = () => this.#runEffects([this.#session.hello()])
+    socket.onclose = socket.onerror = () => this.close()
     socket.onmessage = ({ data }: MessageEvent<ArrayBuffer>) => {
-      const frame = decoded(ServerFrameSchema, new Uint8Array(data))
-      this.#perform(frame ? this.#session.receive(frame, Date.now()) : [{ is: 'ended' }])
+      const frame = tryDecode(ServerFrameSchema, new Uint8Array(data))
+      this.#runEffects(frame ? this.#session.receive(frame, Date.now()) : [{ type: 'ended' }])
     }
   }
 
-  /** A chat has new messages to send, or messages to mark as read. */
-  wake(chat: string): void {
-    if (this.#state !== 'open' || this.#woken.has(chat)) return
-    this.#woken.add(chat)
+  /** Sends a chat's pending messages and read mark. */
+  flushChat(chat: string): void {
+    if (this.#state !== 'open' || this.#scheduled.has(chat)) return
+    this.#scheduled.add(chat)
     this.#enqueue(async () => {
-      this.#woken.delete(chat)
-      await this.#sendWaiting(chat)
-      await this.#markRead(await this.#options.store.read((rows) => rows.get('chats', chat)))
+      this.#scheduled.delete(chat)
+      await this.#sendPending(chat)
+      await this.#markRead(await this.#options.store.read((tx) => tx.get('chats', chat)))
     })
   }
 
-  /** Sends a frame that may be lost. */
-  say(effect: (session: Session) => Effect): void {
-    if (this.#state === 'open') this.#perform([effect(this.#session)])
+  /** Sends a frame if the connection is open, and drops it otherwise. */
+  sendBestEffort(effect: (session: Session) => Effect): void {
+    if (this.#state === 'open') this.#runEffects([effect(this.#session)])
   }
 
-  /** Does not wait for the socket: on a dead network it takes a minute to close. */
-  end(goodbye?: Goodbye): void {
+  /** Does not wait for the socket, which takes a minute to close on a dead network. */
+  close(goodbye?: Goodbye): void {
     if (this.#state === 'ended') return
     this.#state = 'ended'
     clearTimeout(this.#timer)
     this.#socket.close()
-    void this.#work.then(() => this.#resolve?.(goodbye))
+    void this.#writeQueue.then(() => this.#resolve?.(goodbye))
   }
 
-  /** Frames leave at once, and changes of the store are queued. */
-  #perform(effects: Effect[]): void {
-    for (const effect of effects) if (this.#state !== 'ended') this.#carryOut(effect)
+  /** Frames are sent immediately; store writes are queued. */
+  #runEffects(effects: Effect[]): void {
+    for (const effect of effects) if (this.#state !== 'ended') this.#runEffect(effect)
     if (this.#state !== 'open') return
     clearTimeout(this.#timer)
-    this.#timer = setTimeout(() => this.#perform(this.#session.wake(Date.now())), this.#session.wakeAtMs() - Date.now())
+    this.#timer = setTimeout(
+      () => this.#runEffects(this.#session.handleTimer(Date.now())),
+      this.#session.nextTimerAtMs() - Date.now(),
+    )
   }
 
-  #carryOut(effect: Effect): void {
-    switch (effect.is) {
+  #runEffect(effect: Effect): void {
+    switch (effect.type) {
       case 'write':
-        return this.#socket.send(toBinary(ClientFrameSchema, effect.frame))
+        this.#socket.send(toBinary(ClientFrameSchema, effect.frame))
+        return
       case 'opened':
-        return this.#open(effect.welcome)
+        this.#handleWelcome(effect.welcome)
+        return
       case 'stamp':
-        return this.#enqueue(() => this.#stamp(effect.to, effect.messages))
-      case 'answered':
-        return this.#enqueue(() => this.#takeAnswer(effect.message, effect.answer))
+        this.#enqueue(() => this.#storeSendTimes(effect.to, effect.messages))
+        return
+      case 'response':
+        this.#enqueue(() => this.#handleSendResponse(effect.message, effect.response))
+        return
       case 'entries':
-        return this.#enqueue(() => this.#takeEntries(effect.entries))
+        this.#enqueue(() => this.#handleEntries(effect.entries))
+        return
       case 'receipts':
-        return this.#enqueue(() => this.#takeReceipts(effect.receipts))
+        this.#enqueue(() => this.#handleReceipts(effect.receipts))
+        return
       case 'acknowledged':
         this.#acknowledged = effect.cursor
-        return this.#unmarked.forEach((chat) => this.wake(chat))
+        for (const chat of this.#pendingReadMarks) this.flushChat(chat)
+        return
       case 'read':
-        return this.#enqueue(() => this.#isRead(effect.from, effect.upTo))
-      case 'signal':
-        return this.#hear(effect.signal)
+        this.#enqueue(() => this.#handleReadConfirmed(effect.from, effect.upTo))
+        return
+      case 'ephemeral':
+        this.#handleEphemeral(effect.event)
+        return
       case 'ended':
-        return this.end(effect.goodbye)
+        this.close(effect.goodbye)
+        return
     }
   }
 
-  #open(welcome: Welcome): void {
-    const { store, onOpened, onFiles } = this.#options
+  #handleWelcome(welcome: Welcome): void {
+    const { store, onOpened, onTransfersChanged } = this.#options
     this.#state = 'open'
     this.#acknowledged = welcome.cursor && fromWire(welcome.cursor)
     this.#enqueue(async () => {
-      if (await store.write((rows) => takeWelcome(rows, this.#options.login.user, welcome))) onFiles()
-      await this.#sendWaiting()
-      for (const chat of await store.read((rows) => rows.scan('chats'))) await this.#markRead(chat)
+      if (await store.write((tx) => applyWelcome(tx, this.#options.login.user, welcome)))
+        onTransfersChanged()
+      await this.#sendPending()
+      for (const chat of await store.read((tx) => tx.scan('chats'))) await this.#markRead(chat)
     })
     onOpened(welcome)
   }
 
-  #hear({ from, device, signal }: Signal): void {
-    const { tell } = this.#options
-    if (signal.case === 'typing') tell({ is: 'typing', chat: from, by: from, isTyping: signal.value })
-    if (signal.case === 'news' && signal.value.topic === PROFILE_TOPIC) tell({ is: 'profile', user: from })
-    if (signal.case === 'presence') tell({ is: 'presence', user: from, device, isOnline: signal.value.online })
+  #handleEphemeral({ from, device, event }: EphemeralEvent): void {
+    const { broadcast } = this.#options
+    if (event.case === 'typing')
+      broadcast({ type: 'typing', chat: from, by: from, isTyping: event.value })
+    if (event.case === 'pubsub' && event.value.topic === PROFILE_TOPIC)
+      broadcast({ type: 'profile', user: from })
+    if (event.case === 'presence')
+      broadcast({ type: 'presence', user: from, device, isOnline: event.value.online })
   }
 
-  /** Gives the session what is new in the outbox, of one chat or of all. */
-  async #sendWaiting(chat?: string): Promise<void> {
+  /** Hands new outbox rows to the session, for one chat or for all. */
+  async #sendPending(chat?: string): Promise<void> {
     const { store, login } = this.#options
     const range = chat === undefined ? {} : { first: [chat], last: [chat, Infinity] }
-    const waiting = await store.read((rows) => sendable(rows, login.user, range))
-    const fresh = waiting.filter(({ id }) => !this.#sent.has(id))
-    for (const { id } of fresh) this.#sent.add(id)
-    this.#perform(this.#session.send(fresh.map(outgoing), Date.now()))
+    const pending = await store.read((tx) => listSendable(tx, login.user, range))
+    const unsubmitted = pending.filter(({ id }) => !this.#submitted.has(id))
+    for (const { id } of unsubmitted) this.#submitted.add(id)
+    this.#runEffects(this.#session.send(unsubmitted.map(toOutgoing), Date.now()))
   }
 
-  async #stamp(to: string, messages: Outgoing[]): Promise<void> {
+  async #storeSendTimes(to: string, messages: OutgoingMessage[]): Promise<void> {
     if (this.#state === 'ended') return
-    const kept = await this.#options.store.write((rows) => stamp(rows, messages))
-    this.#perform(this.#session.stamped(to, kept, Date.now()))
+    const remaining = await this.#options.store.write((tx) => storeSendTimes(tx, messages))
+    this.#runEffects(this.#session.stamped(to, remaining, Date.now()))
   }
 
-  async #takeAnswer(message: Outgoing, answer: SendAnswer): Promise<void> {
-    await this.#options.store.write((rows) => answered(rows, message, answer, this.#session.serverTimeMs(Date.now())))
-    this.#sent.delete(message.id)
-    this.#changed([message.to])
-    // Later messages may have waited for the new place.
-    if (message.isRepeated) this.wake(message.to)
+  async #handleSendResponse(message: OutgoingMessage, response: SendResponse): Promise<void> {
+    await this.#options.store.write((tx) =>
+      applySendResponse(tx, message, response, this.#session.serverTimeMs(Date.now())),
+    )
+    this.#submitted.delete(message.id)
+    this.#notifyChanged([message.to])
+    // Later messages may have been waiting for the new message ref.
+    if (message.isResend) this.flushChat(message.to)
   }
 
-  async #takeEntries(entries: Entries): Promise<void> {
-    const { store, login, onFiles } = this.#options
-    const { cursor, chats, unmarked } = await store.write((rows) => takeEntries(rows, login, entries, Date.now()))
-    for (const chat of unmarked) this.#unmarked.add(chat)
-    this.#perform([this.#session.acknowledge(cursor)])
-    this.#changed(chats)
-    onFiles()
+  async #handleEntries(entries: Entries): Promise<void> {
+    const { store, login, onTransfersChanged } = this.#options
+    const { cursor, chats, staleReadMarks } = await store.write((tx) =>
+      applyEntries(tx, login, entries, Date.now()),
+    )
+    for (const chat of staleReadMarks) this.#pendingReadMarks.add(chat)
+    this.#runEffects([this.#session.acknowledge(cursor)])
+    this.#notifyChanged(chats)
+    onTransfersChanged()
   }
 
-  async #takeReceipts(frame: Receipts): Promise<void> {
-    this.#changed(await this.#options.store.write((rows) => takeReceipts(rows, frame)))
-    const last = frame.receipts.reduce((last, { revision }) => (revision > last ? revision : last), frame.missedUpTo)
-    this.#perform([this.#session.acknowledgeReceipts(last)])
-    if (frame.missedUpTo > 0n) await this.#sendWaiting()
+  async #handleReceipts(frame: Receipts): Promise<void> {
+    this.#notifyChanged(await this.#options.store.write((tx) => applyReceipts(tx, frame)))
+    const last = frame.receipts.reduce(
+      // biome-ignore lint/complexity/useMathMinMax: Math.max throws on bigint
+      (last, { revision }) => (revision > last ? revision : last),
+      frame.missedUpTo,
+    )
+    this.#runEffects([this.#session.acknowledgeReceipts(last)])
+    if (frame.missedUpTo > 0n) await this.#sendPending()
   }
 
-  /** Tells the server that a chat is read, as soon as this device has acknowledged its messages. */
+  /** Sends a chat's read mark once this device has acknowledged its messages. */
   async #markRead(chat: Chat | undefined): Promise<void> {
-    if (!chat?.lastFrom) return
-    const { id, lastFrom, isReadTo = 0, unread, isAsking } = chat
-    this.#unmarked.delete(id)
-    const marked = this.#marked.get(id)
-    if (unread > 0 || isAsking || lastFrom.order <= isReadTo || (marked && covers(marked, lastFrom.at))) return
-    if (!this.#acknowledged || !covers(this.#acknowledged, lastFrom.at)) return void this.#unmarked.add(id)
-    this.#marked.set(id, lastFrom.at)
-    this.#perform([this.#session.markRead(id, lastFrom.at, lastFrom.place)])
+    if (!chat?.lastIncoming) return
+    const { id, lastIncoming, readUpTo = 0, unread, isMessageRequest } = chat
+    this.#pendingReadMarks.delete(id)
+    const lastMark = this.#sentReadMarks.get(id)
+    if (
+      unread > 0 ||
+      isMessageRequest ||
+      lastIncoming.sortKey <= readUpTo ||
+      (lastMark && covers(lastMark, lastIncoming.queuePosition))
+    )
+      return
+    if (!this.#acknowledged || !covers(this.#acknowledged, lastIncoming.queuePosition))
+      return void this.#pendingReadMarks.add(id)
+    this.#sentReadMarks.set(id, lastIncoming.queuePosition)
+    this.#runEffects([
+      this.#session.markRead(id, lastIncoming.queuePosition, lastIncoming.messageRef),
+    ])
   }
 
-  async #isRead(id: string, upTo: Cursor): Promise<void> {
-    await this.#options.store.write(async (rows) => {
-      const chat = await rows.get('chats', id)
-      if (chat?.lastFrom && covers(upTo, chat.lastFrom.at)) rows.put('chats', { ...chat, isReadTo: chat.lastFrom.order })
+  async #handleReadConfirmed(id: string, upTo: Cursor): Promise<void> {
+    await this.#options.store.write(async (tx) => {
+      const chat = await tx.get('chats', id)
+      if (chat?.lastIncoming && covers(upTo, chat.lastIncoming.queuePosition))
+        tx.put('chats', { ...chat, readUpTo: chat.lastIncoming.sortKey })
     })
   }
 
-  #enqueue(work: () => Promise<void>): void {
-    this.#work = this.#work.then(async () => {
+  #enqueue(task: () => Promise<void>): void {
+    this.#writeQueue = this.#writeQueue.then(async () => {
       if (this.#hasFailed) return
-      await work().catch((error: unknown) => {
-        // The next session gets everything again that is not stored.
+      await task().catch((error: unknown) => {
+        // The next session redelivers everything that was not stored.
         this.#hasFailed = true
-        if (!(error instanceof Replaced)) console.error('Roost cannot use its store', error)
-        this.end()
+        if (!(error instanceof LeadershipLostError))
+          console.error('Roost: store operation failed', error)
+        this.close()
       })
     })
   }
 
-  #changed(chats: string[]): void {
-    if (chats.length > 0) this.#options.tell({ is: 'changed', chats: [...new Set(chats)] })
+  #notifyChanged(chats: string[]): void {
+    if (chats.length > 0) this.#options.broadcast({ type: 'changed', chats: [...new Set(chats)] })
   }
 }
 

@@ -1,45 +1,95 @@
-/** Roost in a browser. */
+/** Browser entry point of the Roost SDK. */
 
-import { type Options, Roost } from './client.js'
-import { keep, type Store, value } from './core/store.js'
+import { Roost, type RoostOptions } from './client.js'
+import { getMetadata, type Store, setMetadata } from './core/store.js'
 import { openIndexedDb } from './indexeddb.js'
-import { browserOwner } from './owner.js'
+import { tabLeaderElection } from './tab_leader.js'
 
 export * from './client.js'
-export { isPicture, textOf } from './core/body.js'
-export { NotSentYet, SignedOut, type Draft } from './core/outbox.js'
-export { isGroup, isService, isStoreFull, needsConsent, ROOST_CHAT, type Account, type AccountChange, type Chat, type Content, type FileInfo, type Message, type Person, type Sent } from './core/store.js'
+export { getText, isImage } from './core/body.js'
+export { type Draft, NotSentYetError, SignedOutError } from './core/outbox.js'
+export {
+  type Account,
+  type AccountChange,
+  type CachedProfile,
+  type Chat,
+  type Content,
+  type DeliveryStatus,
+  type FileInfo,
+  isGroup,
+  isServiceAccount,
+  isStoreFull,
+  type Message,
+  needsConsent,
+  SYSTEM_CHAT,
+} from './core/store.js'
+/** Protocol enums, documented in `proto/api/roost`. */
 export { PushService } from './gen/roost/accounts/v1/accounts_pb.js'
 export { Code, GroupRole, Subscription } from './gen/roost/v1/messaging_pb.js'
-export type { ConnectionState } from './owner.js'
-export { faceOf, mayContainLocation, type Picture, pictureOf } from './picture.js'
+export {
+  makeAvatar,
+  mayContainLocation,
+  type PreparedImage,
+  prepareImage,
+} from './image_encoding.js'
+export type { ConnectionState } from './tab_leader.js'
 
-/** Opens this browser's device, in a page or a service worker. All its tabs are one device, and one of them is connected. */
-export async function open(options: Partial<Options> & { name?: string; home?: string } = {}): Promise<Roost> {
+/**
+ * Opens the client in a page or service worker. All tabs of a browser share one device, and one of
+ * them holds the connection.
+ *
+ * `name` selects the IndexedDB database (default `roost`). Unless `nodes` is given, the cluster is
+ * discovered through `seedNode` (default: the page's origin).
+ *
+ * @throws Error if IndexedDB is unavailable.
+ * @example
+ * const roost = await open({ name: 'my-chat' })
+ */
+export async function open(
+  options: Partial<RoostOptions> & { name?: string; seedNode?: string } = {},
+): Promise<Roost> {
   const name = options.name ?? 'roost'
   const store = options.store ?? (await openIndexedDb(name))
-  const home = (options.home ?? location.origin).replace(/\/$/, '')
-  const nodes = options.nodes ?? (await findNodes(store, home))
+  const seedNode = (options.seedNode ?? location.origin).replace(/\/$/, '')
+  const nodes = options.nodes ?? (await discoverNodes(store, seedNode))
   const isBackground = typeof document === 'undefined'
-  const roost = await Roost.open({ owner: (hear) => browserOwner(name, hear), isBackground, ...options, nodes, store })
-  addEventListener('online', () => roost.check())
-  if (!isBackground) document.addEventListener('visibilitychange', () => roost.check())
+  const roost = await Roost.open({
+    leaderElection: (onMessage) => tabLeaderElection(name, onMessage),
+    isBackground,
+    ...options,
+    nodes,
+    store,
+  })
+  addEventListener('online', () => roost.reconnect())
+  if (!isBackground) document.addEventListener('visibilitychange', () => roost.reconnect())
   return roost
 }
 
-/** The node `home`, which is that of this page by default, and the others. If the node does not answer, those that it has named last. */
-async function findNodes(store: Store, home: string): Promise<string[]> {
-  const known = (await store.read((rows) => value(rows, 'nodes'))) ?? []
-  const asking = fetch(`${home}/chat.json`, { signal: AbortSignal.timeout(ANSWER_WITHIN_MS) })
-    .then((answer) => answer.json() as Promise<{ nodes: string[] }>)
+/**
+ * Returns `seedNode` and the nodes that it lists. Falls back to the cached list if it does not
+ * respond.
+ */
+async function discoverNodes(store: Store, seedNode: string): Promise<string[]> {
+  const cached = (await store.read((tx) => getMetadata(tx, 'nodes'))) ?? []
+  const request = fetch(`${seedNode}/chat.json`, {
+    signal: AbortSignal.timeout(DISCOVERY_TIMEOUT_MS),
+  })
+    .then((response) => response.json() as Promise<{ nodes: string[] }>)
     .catch(() => undefined)
-  // A full store must not keep the page from opening.
-  asking.then((named) => named && store.write(async (rows) => keep(rows, 'nodes', named.nodes))).catch(console.warn)
-  const late = new Promise<undefined>((resolve) => known.length > 0 && setTimeout(resolve, KNOWN_AFTER_MS))
-  const named = await Promise.race([asking, late])
-  return [...new Set([home, ...(named?.nodes ?? known)])]
+  // A full store must not prevent the page from opening.
+  request
+    .then(
+      (discovered) =>
+        discovered && store.write(async (tx) => setMetadata(tx, 'nodes', discovered.nodes)),
+    )
+    .catch(console.warn)
+  const timeout = new Promise<undefined>(
+    (resolve) => cached.length > 0 && setTimeout(resolve, CACHED_NODES_FALLBACK_MS),
+  )
+  const discovered = await Promise.race([request, timeout])
+  return [...new Set([seedNode, ...(discovered?.nodes ?? cached)])]
 }
 
-const ANSWER_WITHIN_MS = 2_000
-/** On a slow network, the page opens with the nodes that it knows. */
-const KNOWN_AFTER_MS = 200
+const DISCOVERY_TIMEOUT_MS = 2_000
+/** On a slow network, the cached node list is used after this long. */
+const CACHED_NODES_FALLBACK_MS = 200

@@ -1,30 +1,38 @@
-/** The store of a browser. */
+/** The IndexedDB store, for browsers. */
 
 import { type IDBPDatabase, type IDBPTransaction, openDB } from 'idb'
-import { KEYS, type Key, type Range, type Store, type Table, type Tables, type Writer } from './core/store.js'
+import {
+  type Key,
+  type KeyRange,
+  PRIMARY_KEYS,
+  type Store,
+  type Table,
+  type Tables,
+  type WriteTransaction,
+} from './core/store.js'
 
-const TABLES = Object.keys(KEYS) as Table[]
+const TABLES = Object.keys(PRIMARY_KEYS) as Table[]
 
 /** Opens the database `name`. */
 export async function openIndexedDb(name = 'roost'): Promise<Store> {
-  return new IndexedDb(name, await connect(name))
+  return new IndexedDbStore(name, await connect(name))
 }
 
 async function connect(name: string): Promise<IDBPDatabase> {
   const database = await openDB(name, 4, {
     upgrade(database) {
       for (const table of TABLES.filter((table) => !database.objectStoreNames.contains(table))) {
-        const key = KEYS[table]
+        const key = PRIMARY_KEYS[table]
         database.createObjectStore(table, { keyPath: typeof key === 'string' ? key : [...key] })
       }
     },
-    // Another page needs a newer version.
+    // Another tab needs to upgrade the schema.
     blocking: () => database.close(),
   })
   return database
 }
 
-class IndexedDb implements Store {
+class IndexedDbStore implements Store {
   readonly #closed = new AbortController()
   readonly #running = new Set<Transaction>()
   /** Set while the page is in the back/forward cache. Resolves when the page is shown again. */
@@ -34,32 +42,35 @@ class IndexedDb implements Store {
     private readonly name: string,
     private database: IDBPDatabase,
   ) {
-    globalThis.addEventListener?.('pagehide', ({ persisted }) => persisted && this.#suspend(), { signal: this.#closed.signal })
+    globalThis.addEventListener?.('pagehide', ({ persisted }) => persisted && this.#suspend(), {
+      signal: this.#closed.signal,
+    })
   }
 
-  async read<Result>(work: (rows: Writer) => Promise<Result>): Promise<Result> {
-    return this.#run('readonly', (transaction) => work(new Rows(transaction)))
+  async read<Result>(fn: (tx: WriteTransaction) => Promise<Result>): Promise<Result> {
+    return this.#run('readonly', (transaction) => fn(new IndexedDbTransaction(transaction)))
   }
 
-  async write<Result>(work: (rows: Writer) => Promise<Result>): Promise<Result> {
+  async write<Result>(fn: (tx: WriteTransaction) => Promise<Result>): Promise<Result> {
     return this.#run('readwrite', async (transaction) => {
-      const rows = new Rows(transaction)
+      const tx = new IndexedDbTransaction(transaction)
       try {
-        const result = await work(rows)
-        // A `put` that succeeds may still be undone, for instance if the disk is full. Only `done` counts.
-        await Promise.all([...rows.changes, transaction.done])
+        const result = await fn(tx)
+        // A successful `put` can still be rolled back, for example if the disk is full. Only `done`
+        // confirms the commit.
+        await Promise.all([...tx.pendingWrites, transaction.done])
         return result
       } catch (error) {
-        for (const change of rows.changes) change.catch(() => {})
+        for (const change of tx.pendingWrites) change.catch(() => {})
         abort(transaction)
         throw error
       }
     })
   }
 
-  async erase(): Promise<void> {
-    await this.write(async (rows) => {
-      for (const table of TABLES) (rows as Rows).clear(table)
+  async clear(): Promise<void> {
+    await this.write(async (tx) => {
+      for (const table of TABLES) (tx as IndexedDbTransaction).clear(table)
     })
   }
 
@@ -68,20 +79,31 @@ class IndexedDb implements Store {
     this.database.close()
   }
 
-  /** WebKit keeps the transactions of a cached page open, which blocks the database for all other pages. */
+  /**
+   * WebKit keeps the transactions of a page in that cache open, which blocks the database for all other
+   * pages.
+   */
   #suspend(): void {
-    this.#suspension = new Promise((resolve) => addEventListener('pageshow', resolve, { once: true })).then(() => (this.#suspension = undefined))
-    for (const transaction of this.#running) if (abort(transaction)) this.#running.delete(transaction)
+    this.#suspension = new Promise((resolve) =>
+      addEventListener('pageshow', resolve, { once: true }),
+    ).then(() => (this.#suspension = undefined))
+    for (const transaction of this.#running)
+      if (abort(transaction)) this.#running.delete(transaction)
   }
 
-  /** Runs `work` in a transaction. If a suspension aborts it, it runs again when the page is back. */
-  async #run<Result>(mode: 'readonly' | 'readwrite', work: (transaction: Transaction) => Promise<Result>): Promise<Result> {
+  /**
+   * Runs `fn` in a transaction. If a suspension aborts it, it is rerun when the page is restored.
+   */
+  async #run<Result>(
+    mode: 'readonly' | 'readwrite',
+    fn: (transaction: Transaction) => Promise<Result>,
+  ): Promise<Result> {
     for (;;) {
       if (this.#suspension) await this.#suspension
       const transaction = await this.#begin(mode)
       this.#running.add(transaction)
       try {
-        return await work(transaction)
+        return await fn(transaction)
       } catch (error) {
         if (this.#running.has(transaction)) throw error
       } finally {
@@ -91,13 +113,13 @@ class IndexedDb implements Store {
   }
 
   async #begin(mode: 'readonly' | 'readwrite'): Promise<Transaction> {
-    // By default, Chromium reports a transaction as complete before it is on the disk.
+    // By default, Chromium reports a transaction as complete before it reaches the disk.
     const begin = () => this.database.transaction(TABLES, mode, { durability: 'strict' })
     try {
       return begin()
     } catch (error) {
       if (this.#closed.signal.aborted) throw error
-      // Safari closes the connections of pages in the background.
+      // Safari closes the database connections of background pages.
       this.database = await connect(this.name)
       return begin()
     }
@@ -106,7 +128,7 @@ class IndexedDb implements Store {
 
 type Transaction = IDBPTransaction<unknown, Table[], 'readonly' | 'readwrite'>
 
-/** Returns false if the transaction has ended already. */
+/** Returns false if the transaction has already finished. */
 function abort(transaction: Transaction): boolean {
   transaction.done.catch(() => {})
   try {
@@ -117,8 +139,8 @@ function abort(transaction: Transaction): boolean {
   }
 }
 
-class Rows implements Writer {
-  readonly changes: Promise<unknown>[] = []
+class IndexedDbTransaction implements WriteTransaction {
+  readonly pendingWrites: Promise<unknown>[] = []
 
   constructor(private readonly transaction: Transaction) {}
 
@@ -126,8 +148,8 @@ class Rows implements Writer {
     return this.transaction.objectStore(table).get(key)
   }
 
-  async scan<T extends Table>(table: T, range: Range = {}): Promise<Tables[T][]> {
-    const { first, last, isBackwards, limit } = range
+  async scan<T extends Table>(table: T, range: KeyRange = {}): Promise<Tables[T][]> {
+    const { first, last, reverse, limit } = range
     const keys =
       first !== undefined && last !== undefined
         ? IDBKeyRange.bound(first, last)
@@ -136,10 +158,10 @@ class Rows implements Writer {
           : last !== undefined
             ? IDBKeyRange.upperBound(last)
             : null
-    const rows = this.transaction.objectStore(table)
-    if (!isBackwards) return rows.getAll(keys, limit)
+    const objectStore = this.transaction.objectStore(table)
+    if (!reverse) return objectStore.getAll(keys, limit)
     const found: Tables[T][] = []
-    let cursor = await rows.openCursor(keys, 'prev')
+    let cursor = await objectStore.openCursor(keys, 'prev')
     while (cursor && found.length < (limit ?? Infinity)) {
       found.push(cursor.value)
       cursor = await cursor.continue()
@@ -148,23 +170,25 @@ class Rows implements Writer {
   }
 
   put<T extends Table>(table: T, row: Tables[T]): void {
-    this.#change(table, (rows) => rows.put(row))
+    this.#mutate(table, (objectStore) => objectStore.put(row))
   }
 
   delete(table: Table, key: Key): void {
-    this.#change(table, (rows) => rows.delete(key))
+    this.#mutate(table, (objectStore) => objectStore.delete(key))
   }
 
   clear(table: Table): void {
-    this.#change(table, (rows) => rows.clear())
+    this.#mutate(table, (objectStore) => objectStore.clear())
   }
 
-  #change(table: Table, change: (rows: IDBObjectStoreFull) => Promise<unknown>): void {
-    this.changes.push(change(this.transaction.objectStore(table) as unknown as IDBObjectStoreFull))
+  #mutate(table: Table, change: (objectStore: WritableObjectStore) => Promise<unknown>): void {
+    this.pendingWrites.push(
+      change(this.transaction.objectStore(table) as unknown as WritableObjectStore),
+    )
   }
 }
 
-interface IDBObjectStoreFull {
+interface WritableObjectStore {
   put(row: unknown): Promise<unknown>
   delete(key: Key): Promise<unknown>
   clear(): Promise<unknown>

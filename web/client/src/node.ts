@@ -1,17 +1,33 @@
-/** Roost in a program. It needs Node.js 22.13 or later. */
+/** Node.js entry point of the Roost SDK. Requires Node.js 22.13 or later. */
 
-import { type Options, Roost } from './client.js'
-import { soleOwner } from './owner.js'
+import { Roost, type RoostOptions } from './client.js'
 import { openSqlite } from './sqlite.js'
+import { singleProcessElection } from './tab_leader.js'
 
 export * from './client.js'
-export { openSqlite }
-export { textOf } from './core/body.js'
-export { isGroup, isService, ROOST_CHAT, type Message } from './core/store.js'
-export { NotSentYet, SignedOut } from './core/outbox.js'
+export { getText } from './core/body.js'
+export { NotSentYetError, SignedOutError } from './core/outbox.js'
+export { isGroup, isServiceAccount, type Message, SYSTEM_CHAT } from './core/store.js'
 export { Code } from './gen/roost/v1/messaging_pb.js'
+export { openSqlite }
 
-/** Opens the device whose data is in the SQLite file `path`. Throws if another program has it open. */
-export async function open(path: string, nodes: string[], options: Partial<Options> = {}): Promise<Roost> {
-  return Roost.open({ owner: soleOwner, store: openSqlite(path), nodes, ...options })
+/**
+ * Opens the client whose data is in the SQLite file at `path`.
+ *
+ * @param nodes Base URLs of the cluster's nodes.
+ * @throws Error if another process has the file open, or it is not a Roost database.
+ * @example
+ * const roost = await open('bot.db', ['http://127.0.0.1:7701'])
+ */
+export async function open(
+  path: string,
+  nodes: string[],
+  options: Partial<RoostOptions> = {},
+): Promise<Roost> {
+  return Roost.open({
+    leaderElection: singleProcessElection,
+    store: openSqlite(path),
+    nodes,
+    ...options,
+  })
 }

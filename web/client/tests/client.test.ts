@@ -1,140 +1,214 @@
-/** What the table of situations cannot say: a store that fails, several tabs, calls for accounts, and programs that answer. */
+/**
+ * Cases that the conformance suite cannot express: store failures, multiple tabs, account calls and
+ * bots.
+ */
 
 import assert from 'node:assert/strict'
 import { test as nodeTest, type TestContext } from 'node:test'
 import { create, fromBinary, toBinary } from '@bufbuild/protobuf'
-import { appIdOf, type Options, type Roost, roostId, userOf } from '../src/client.js'
-import { textOf } from '../src/core/body.js'
-import { keep, KEYS, type Store, type Table } from '../src/core/store.js'
-import { ContactListSchema, FindContactsRequestSchema, GetProfilesRequestSchema, ProfilesSchema, TokenLoginRequestSchema, TokenLoginResponseSchema } from '../src/gen/roost/accounts/v1/accounts_pb.js'
+import {
+  type Roost,
+  type RoostOptions,
+  toAppId,
+  toRoostId,
+  userIdFromToken,
+} from '../src/client.js'
+import { getText } from '../src/core/body.js'
+import { PRIMARY_KEYS, type Store, setMetadata, type Table } from '../src/core/store.js'
+import {
+  ContactListSchema,
+  FindContactsRequestSchema,
+  GetProfilesRequestSchema,
+  ProfilesSchema,
+  TokenLoginRequestSchema,
+  TokenLoginResponseSchema,
+} from '../src/gen/roost/accounts/v1/accounts_pb.js'
 import { Code, Relation } from '../src/gen/roost/v1/messaging_pb.js'
 import { openIndexedDb } from '../src/indexeddb.js'
-import { soleOwner, type Told } from '../src/owner.js'
-import { BOB, entry, place, Server, signedUp, type Socket, until } from './server.js'
+import { singleProcessElection, type TabMessage } from '../src/tab_leader.js'
+import {
+  BOB,
+  entry,
+  MockServer,
+  type MockSocket,
+  messageRef,
+  signedUpStore,
+  until,
+} from './mock_server.js'
 
-/** The errors that the library reports are counted instead of printed. */
-function test(name: string, work: (test: TestContext, server: Server, errors: () => number) => Promise<void>): void {
+/** Defines a test in which errors logged by the SDK are counted instead of printed. */
+function test(
+  name: string,
+  fn: (test: TestContext, server: MockServer, errors: () => number) => Promise<void>,
+): void {
   void nodeTest(name, { timeout: 30_000 }, (test) => {
     const { mock } = test.mock.method(console, 'error', () => {})
-    return work(test, new Server(), () => mock.callCount())
+    return fn(test, new MockServer(), () => mock.callCount())
   })
 }
 
-const push = (socket: Socket, ...seqs: bigint[]) => socket.say({ case: 'entries', value: { incarnation: 1n, entries: seqs.map(entry) } })
-const texts = async (roost: Roost) => (await roost.messages(BOB, 100)).map(({ content }) => textOf(content))
+const push = (socket: MockSocket, ...seqs: bigint[]) =>
+  socket.emit({ case: 'entries', value: { incarnation: 1n, entries: seqs.map(entry) } })
+const texts = async (roost: Roost) =>
+  (await roost.getMessages(BOB, 100)).map(({ content }) => getText(content))
 
-/** Lets `answer` give the body for each call of a node. */
-function answerCalls(test: TestContext, answer: (url: string, request: Uint8Array, signal: AbortSignal) => Uint8Array | Promise<Uint8Array>): void {
+/** Mocks `fetch`, with `respond` providing the response body of each RPC. */
+function mockRpc(
+  test: TestContext,
+  respond: (
+    url: string,
+    request: Uint8Array,
+    signal: AbortSignal,
+  ) => Uint8Array | Promise<Uint8Array>,
+): void {
   const framed = (flag: number, bytes: Uint8Array) => {
     const head = Buffer.from([flag, 0, 0, 0, 0])
     head.writeUInt32BE(bytes.length, 1)
     return Buffer.concat([head, bytes])
   }
-  test.mock.method(globalThis, 'fetch', async (url: string, { body, signal }: { body: Uint8Array; signal: AbortSignal }) => {
-    const frames = [framed(0, await answer(url, body.subarray(5), signal)), framed(0x80, Buffer.from('grpc-status: 0\r\n'))]
-    return new Response(Buffer.concat(frames), { headers: { 'content-type': 'application/grpc-web+proto' } })
-  })
+  test.mock.method(
+    globalThis,
+    'fetch',
+    async (url: string, { body, signal }: { body: Uint8Array; signal: AbortSignal }) => {
+      const frames = [
+        framed(0, await respond(url, body.subarray(5), signal)),
+        framed(0x80, Buffer.from('grpc-status: 0\r\n')),
+      ]
+      return new Response(Buffer.concat(frames), {
+        headers: { 'content-type': 'application/grpc-web+proto' },
+      })
+    },
+  )
 }
 
-/** The tabs of one browser. The first one owns the session. */
-function tabs(): Options['owner'] {
-  const listeners: ((told: Told) => void)[] = []
-  return (hear) => {
-    const owner = soleOwner()
-    const isFirst = listeners.push(hear) === 1
-    const tell = (told: Told) => listeners.forEach((other) => other !== hear && queueMicrotask(() => other(told)))
-    return { ...owner, tell, own: (work) => isFirst && owner.own(work) }
+/** Simulates the tabs of one browser. The first tab is the leader. */
+function mockTabs(): RoostOptions['leaderElection'] {
+  const listeners: ((message: TabMessage) => void)[] = []
+  return (onMessage) => {
+    const leaderElection = singleProcessElection()
+    const isFirst = listeners.push(onMessage) === 1
+    const broadcast = (message: TabMessage) => {
+      for (const other of listeners) if (other !== onMessage) queueMicrotask(() => other(message))
+    }
+    return {
+      ...leaderElection,
+      broadcast,
+      whileLeader: (fn) => isFirst && leaderElection.whileLeader(fn),
+    }
   }
 }
 
-const ENDS: Record<string, (socket: Socket) => void> = {
-  'refuses the connection': (socket) => socket.onerror?.(),
-  'says goodbye and is silent then': (socket) => socket.say({ case: 'goodbye', value: { error: { code: Code.UNAVAILABLE, retryable: true } } }),
+const FAILURES: Record<string, (socket: MockSocket) => void> = {
+  'drops the connection': (socket) => socket.onerror?.(),
+  'sends a goodbye and then hangs': (socket) =>
+    socket.emit({ case: 'goodbye', value: { error: { code: Code.UNAVAILABLE, retryable: true } } }),
   'sends a malformed frame': (socket) => socket.onmessage?.({ data: new Uint8Array([0x1a, 0xff]) }),
-  'refuses an acknowledgement': (socket) => socket.say({ case: 'ack', value: { cursor: place(1n), error: { retryable: true } } }),
+  'rejects an acknowledgement': (socket) =>
+    socket.emit({ case: 'ack', value: { cursor: messageRef(1n), error: { retryable: true } } }),
 }
 
-for (const [name, end] of Object.entries(ENDS)) {
+for (const [name, fail] of Object.entries(FAILURES)) {
   test(`the next node is tried when one ${name}`, async (test, server) => {
-    await server.open(test, await signedUp())
-    end(await server.welcome())
+    await server.open(test, await signedUpStore())
+    fail(await server.welcome())
     assert.equal((await server.sockets.next()).url, 'ws://two/session')
   })
 }
 
-test('after a write that fails, no later frame moves the cursor, and the device is full until it stores again', async (test, server, errors) => {
-  const store = await signedUp()
+test('after a failed write, later frames do not advance the cursor, and the state is full until a write succeeds', async (test, server, errors) => {
+  const store = await signedUpStore()
   let failures = 0
-  const write: Store['write'] = (work) => (failures-- > 0 ? Promise.reject(new DOMException('full', 'QuotaExceededError')) : store.write(work))
-  const roost = await server.open(test, { read: (work) => store.read(work), write, erase: () => store.erase(), close: () => store.close() })
+  const write: Store['write'] = (fn) =>
+    failures-- > 0
+      ? Promise.reject(new DOMException('full', 'QuotaExceededError'))
+      : store.write(fn)
+  const roost = await server.open(test, {
+    read: (fn) => store.read(fn),
+    write,
+    clear: () => store.clear(),
+    close: () => store.close(),
+  })
   const first = await server.welcome()
   push(first, 1n)
-  await first.heard.next()
+  await first.received.next()
   failures = 1
   push(first, 2n)
   push(first, 3n)
   const second = await server.welcome()
-  assert.deepEqual([second.hello?.attach?.cursor?.seq, first.heard.items, roost.connection.is, errors()], [1n, [], 'full', 1])
+  assert.deepEqual(
+    [second.hello?.attach?.cursor?.seq, first.received.items, roost.connection.type, errors()],
+    [1n, [], 'full', 1],
+  )
   push(second, 2n, 3n)
-  await until(roost, () => roost.connection.is === 'online')
+  await until(roost, () => roost.connection.type === 'online')
   assert.deepEqual(await texts(roost), ['1', '2', '3'])
 })
 
-test('a page that wakes up after another one has taken the session stores nothing, and acknowledges nothing', async (test, server) => {
-  const store = await signedUp()
+test('a tab that resumes after losing leadership neither stores nor acknowledges anything', async (test, server) => {
+  const store = await signedUpStore()
   let ended: Promise<void> | undefined
-  const owner: Options['owner'] = () => ({ ...soleOwner(), own: (work) => (ended = work(new AbortController().signal)) })
-  const roost = await server.open(test, store, { owner })
+  const leaderElection: RoostOptions['leaderElection'] = () => ({
+    ...singleProcessElection(),
+    whileLeader: (fn) => (ended = fn(new AbortController().signal)),
+  })
+  const roost = await server.open(test, store, { leaderElection })
   const socket = await server.welcome()
-  await store.write(async (rows) => keep(rows, 'holder', -1))
+  await store.write(async (tx) => setMetadata(tx, 'leaderToken', -1))
   push(socket, 1n)
-  socket.say({ case: 'goodbye', value: { error: { code: Code.DISPLACED } } })
+  socket.emit({ case: 'goodbye', value: { error: { code: Code.DISPLACED } } })
   await ended
-  assert.deepEqual([await texts(roost), socket.heard.items, roost.connection.is], [[], [], 'online'])
+  assert.deepEqual(
+    [await texts(roost), socket.received.items, roost.connection.type],
+    [[], [], 'online'],
+  )
 })
 
-test('a service worker attaches with the lowest epoch, and a page that displaces it is no end', async (test, server) => {
-  await server.open(test, await signedUp(), { isBackground: true })
+test('a service worker attaches with the lowest epoch, and reconnects when a tab displaces it', async (test, server) => {
+  await server.open(test, await signedUpStore(), { isBackground: true })
   const first = await server.welcome()
-  first.say({ case: 'goodbye', value: { error: { code: Code.DISPLACED } } })
-  for (const { hello } of [first, await server.welcome()]) assert.equal(hello?.attach?.client?.term, 0n)
+  first.emit({ case: 'goodbye', value: { error: { code: Code.DISPLACED } } })
+  for (const { hello } of [first, await server.welcome()])
+    assert.equal(hello?.attach?.client?.term, 0n)
 })
 
-test('all tabs learn of a sign-up, of the connection, and of a sign-out', async (test, server) => {
-  answerCalls(test, () => new Uint8Array())
-  const [name, owner] = [crypto.randomUUID(), tabs()]
-  const tab = async () => server.open(test, await openIndexedDb(name), { owner })
+test('sign-in, connection state and sign-out propagate to all tabs', async (test, server) => {
+  mockRpc(test, () => new Uint8Array())
+  const [name, leaderElection] = [crypto.randomUUID(), mockTabs()]
+  const tab = async () => server.open(test, await openIndexedDb(name), { leaderElection })
   const [first, second] = [await tab(), await tab()]
-  await second.link('ann', 'code', 'browser')
+  await second.linkDevice('ann', 'code', 'browser')
   assert.equal((await server.welcome()).hello?.user, 'ann')
   const third = await tab()
-  await until(third, () => third.connection.is === 'online')
-  await assert.rejects(third.link('carol', 'code', 'browser'), /sign out first/)
+  await until(third, () => third.connection.type === 'online')
+  await assert.rejects(third.linkDevice('carol', 'code', 'browser'), /sign out first/)
   await third.signOut()
-  for (const roost of [first, second]) await until(roost, () => !roost.account && roost.connection.is === 'offline')
+  for (const roost of [first, second])
+    await until(roost, () => !roost.account && roost.connection.type === 'offline')
   await assert.rejects(second.send(BOB, 'hello'), /no account/)
-  await third.link('carol', 'code', 'browser')
+  await third.linkDevice('carol', 'code', 'browser')
   assert.equal((await server.welcome()).hello?.user, 'carol')
 })
 
-test('a chat that is read is marked after its acknowledgement is committed', async (test, server) => {
-  const roost = await server.open(test, await signedUp())
+test('a read mark is sent only after the acknowledgement is committed', async (test, server) => {
+  const roost = await server.open(test, await signedUpStore())
   const socket = await server.welcome()
   push(socket, 1n)
-  await socket.heard.next()
+  await socket.received.next()
   await roost.markRead(BOB)
-  socket.say({ case: 'receipts', value: {} })
-  assert.equal((await socket.heard.next()).case, 'receiptAck')
-  socket.say({ case: 'ack', value: { cursor: place(1n) } })
-  const mark = await socket.heard.next()
+  socket.emit({ case: 'receipts', value: {} })
+  assert.equal((await socket.received.next()).case, 'receiptAck')
+  socket.emit({ case: 'ack', value: { cursor: messageRef(1n) } })
+  const mark = await socket.received.next()
   assert.ok(mark.case === 'read')
   assert.deepEqual([mark.value.from, mark.value.upTo?.seq], [BOB, 1n])
 })
 
-test('a program goes on after an exception, and two programs give one answer', async (test, server, errors) => {
-  const roost = await server.open(test, await signedUp())
-  for (let program = 0; program < 2; program++) {
-    roost.answer(({ content }) => (textOf(content) === '1' ? assert.fail() : `re ${textOf(content)}`))
+test('a handler continues after an exception, and two handlers produce one reply', async (test, server, errors) => {
+  const roost = await server.open(test, await signedUpStore())
+  for (let bot = 0; bot < 2; bot++) {
+    roost.onMessage(({ content }) =>
+      getText(content) === '1' ? assert.fail() : `re ${getText(content)}`,
+    )
   }
   push(await server.welcome(), 1n, 2n, 3n)
   await until(roost, async () => (await texts(roost)).includes('re 3'))
@@ -142,250 +216,352 @@ test('a program goes on after an exception, and two programs give one answer', a
   assert.ok(errors() > 0)
 })
 
-test('names are asked for 100 at once, and missing ones again', async (test, server) => {
-  const asked: number[] = []
-  answerCalls(test, (_, request) => {
+test('profiles are fetched in batches of 100, and missing ones are retried', async (test, server) => {
+  const requests: number[] = []
+  mockRpc(test, (_, request) => {
     const { users } = fromBinary(GetProfilesRequestSchema, request)
-    const known = users.slice(asked.push(users.length) === 1 ? 10 : 0)
-    return toBinary(ProfilesSchema, create(ProfilesSchema, { profiles: Object.fromEntries(known.map((user) => [user, { name: user }])) }))
+    const known = users.slice(requests.push(users.length) === 1 ? 10 : 0)
+    return toBinary(
+      ProfilesSchema,
+      create(ProfilesSchema, {
+        profiles: Object.fromEntries(known.map((user) => [user, { name: user }])),
+      }),
+    )
   })
-  const store = await signedUp()
-  await store.write(async (rows) => {
-    for (let at = 0; at < 120; at++) rows.put('chats', { id: `user${at}`, atMs: 0, unread: 0 })
+  const store = await signedUpStore()
+  await store.write(async (tx) => {
+    for (let index = 0; index < 120; index++)
+      tx.put('chats', { id: `user${index}`, timestampMs: 0, unread: 0 })
   })
   const roost = await server.open(test, store)
-  await roost.chats()
+  await roost.getChats()
   await server.welcome()
-  await until(roost, async () => (await store.read((rows) => rows.scan('people'))).length === 121)
-  assert.deepEqual(asked, [100, 30])
+  await until(roost, async () => (await store.read((tx) => tx.scan('profiles'))).length === 121)
+  assert.deepEqual(requests, [100, 30])
 })
 
-test('after a restoration the device learns anew who sees it online', async (test, server) => {
-  answerCalls(test, (url) =>
+test('presence subscriptions are refetched after a restore', async (test, server) => {
+  mockRpc(test, (url) =>
     url.endsWith('/ListContacts')
-      ? toBinary(ContactListSchema, create(ContactListSchema, { contacts: [{ user: 'carol', isSeen: true }] }))
+      ? toBinary(
+          ContactListSchema,
+          create(ContactListSchema, { contacts: [{ user: 'carol', isSubscriber: true }] }),
+        )
       : toBinary(ProfilesSchema, create(ProfilesSchema, { profiles: { [BOB]: {} } })),
   )
-  // Since the backup, Ann has allowed it to Bob, and withdrawn it from Carol.
-  const store = await signedUp()
-  await store.write(async (rows) => {
-    rows.put('people', { id: BOB, name: 'Bob', atMs: Date.now(), sees: true, isSeen: true })
-    rows.put('people', { id: 'carol', name: 'Carol', atMs: Date.now(), sees: false, isSeen: false })
+  // Since the backup, Ann has shared her presence with Bob and revoked it from Carol.
+  const store = await signedUpStore()
+  await store.write(async (tx) => {
+    tx.put('profiles', {
+      id: BOB,
+      name: 'Bob',
+      fetchedAtMs: Date.now(),
+      isSubscribed: true,
+      isSubscriber: true,
+    })
+    tx.put('profiles', {
+      id: 'carol',
+      name: 'Carol',
+      fetchedAtMs: Date.now(),
+      isSubscribed: false,
+      isSubscriber: false,
+    })
   })
   const roost = await server.open(test, store)
   const socket = await server.welcome()
-  socket.say({ case: 'entries', value: { incarnation: 1n, skipped: [{ first: 1n, last: 2n ** 47n }] } })
-  await until(roost, async () => (await roost.chat(BOB)).person?.sees === false)
-  const people = await store.read((rows) => rows.scan('people'))
-  assert.deepEqual(people.map(({ id, isSeen, isStale }) => [id, isSeen, isStale]), [[BOB, undefined, undefined], ['carol', true, undefined]])
+  socket.emit({
+    case: 'entries',
+    value: { incarnation: 1n, skipped: [{ first: 1n, last: 2n ** 47n }] },
+  })
+  await until(roost, async () => (await roost.getChat(BOB)).profile?.isSubscribed === false)
+  const profiles = await store.read((tx) => tx.scan('profiles'))
+  assert.deepEqual(
+    profiles.map(({ id, isSubscriber, isStale }) => [id, isSubscriber, isStale]),
+    [
+      [BOB, undefined, undefined],
+      ['carol', true, undefined],
+    ],
+  )
 })
 
-test('a call goes to the next node when one is frozen, and the next call begins there', async (test, server) => {
+test('a call fails over when a node hangs, and the next call starts at the new node', async (test, server) => {
   const roost = await server.open(test, await openIndexedDb(crypto.randomUUID()))
-  const asked: string[] = []
+  const requests: string[] = []
   test.mock.timers.enable({ apis: ['setTimeout'] })
-  answerCalls(test, (url, _, signal) => {
-    if (asked.push(url) === 1) test.mock.timers.tick(15_000)
+  mockRpc(test, (url, _, signal) => {
+    if (requests.push(url) === 1) test.mock.timers.tick(15_000)
     signal.throwIfAborted()
     return new Uint8Array()
   })
   for (let call = 0; call < 2; call++) await roost.requestPin('0151 00000001', 'DE')
-  assert.deepEqual(asked, ['one', 'two', 'two'].map((node) => `http://${node}/roost.accounts.v1.Accounts/RequestPin`))
+  assert.deepEqual(
+    requests,
+    ['one', 'two', 'two'].map((node) => `http://${node}/roost.accounts.v1.Accounts/RequestPin`),
+  )
 })
 
 test('a node may have a base path and a trailing slash', async (test, server) => {
-  const asked: string[] = []
-  answerCalls(test, (url) => (asked.push(url), new Uint8Array()))
-  const roost = await server.open(test, await signedUp(), { nodes: ['https://site/chat/'] })
+  const requests: string[] = []
+  mockRpc(test, (url) => {
+    requests.push(url)
+    return new Uint8Array()
+  })
+  const roost = await server.open(test, await signedUpStore(), { nodes: ['https://site/chat/'] })
   const socket = await server.welcome()
   assert.equal(socket.url, 'wss://site/chat/session')
   await roost.accounts.listDevices({})
-  assert.ok(asked.includes('https://site/chat/roost.accounts.v1.Accounts/ListDevices'))
+  assert.ok(requests.includes('https://site/chat/roost.accounts.v1.Accounts/ListDevices'))
 })
 
-const tokenOf = (sub: unknown) => `e30.${Buffer.from(JSON.stringify({ sub })).toString('base64url')}.`
+const tokenFor = (sub: unknown) =>
+  `e30.${Buffer.from(JSON.stringify({ sub })).toString('base64url')}.`
 
-test('the ids of an app are encoded as by the server', async () => {
+test('application ids are encoded the same way as on the server', async () => {
   const uuid = '3f2b8c1e-9d4a-4e57-b6c0-7a1d5e9f0c23'
-  const written = ['user:42', 'user:Ann@example.com', 'user:josé_', 'user:+4915100000001', `group:${uuid}`, '+4915100000001', 'billing']
-  const wanted = ['user.42', 'user._ann_40example.com', 'user.jos__c3__a9_5f', 'user._2b4915100000001', `group.app.${uuid}`, '+4915100000001', 'billing']
-  assert.deepEqual(written.map(roostId), wanted)
-  for (const id of ['Q'.repeat(29), 'q'.repeat(59)]) roostId(`user:${id}`)
-  assert.equal(roostId(`user:${'Q'.repeat(30)}`), 'user._90a3c89d16d0fc995af32a183c4dd79a575d88714')
-  for (const id of ['Ann@example.com', 'josé_', 'F_a']) assert.equal(appIdOf(roostId(`user:${id}`)), id)
-  for (const id of ['', 'q'.repeat(256)]) assert.throws(() => roostId(`user:${id}`))
-  assert.deepEqual([42, 'josé_', '???>>>'].map(tokenOf).map(userOf), ['user.42', 'user.jos__c3__a9_5f', 'user._3f_3f_3f_3e_3e_3e'])
-  for (const token of ['', 'a.b.c', tokenOf(undefined), tokenOf(2 ** 53)]) assert.throws(() => userOf(token))
+  const appIds = [
+    'user:42',
+    'user:Ann@example.com',
+    'user:josé_',
+    'user:+4915100000001',
+    `group:${uuid}`,
+    '+4915100000001',
+    'billing',
+  ]
+  const expected = [
+    'user.42',
+    'user._ann_40example.com',
+    'user.jos__c3__a9_5f',
+    'user._2b4915100000001',
+    `group.app.${uuid}`,
+    '+4915100000001',
+    'billing',
+  ]
+  assert.deepEqual(appIds.map(toRoostId), expected)
+  for (const id of ['Q'.repeat(29), 'q'.repeat(59)]) toRoostId(`user:${id}`)
+  assert.equal(
+    toRoostId(`user:${'Q'.repeat(30)}`),
+    'user._90a3c89d16d0fc995af32a183c4dd79a575d88714',
+  )
+  for (const id of ['Ann@example.com', 'josé_', 'F_a'])
+    assert.equal(toAppId(toRoostId(`user:${id}`)), id)
+  for (const id of ['', 'q'.repeat(256)]) assert.throws(() => toRoostId(`user:${id}`))
+  assert.deepEqual([42, 'josé_', '???>>>'].map(tokenFor).map(userIdFromToken), [
+    'user.42',
+    'user.jos__c3__a9_5f',
+    'user._3f_3f_3f_3e_3e_3e',
+  ])
+  for (const token of ['', 'a.b.c', tokenFor(undefined), tokenFor(2 ** 53)])
+    assert.throws(() => userIdFromToken(token))
 })
 
-/** Answers logins as the server does: each key is a device. The answers to the first `lost` calls are lost. */
-function answerLogins(test: TestContext, lost = 0): { key: string; name: string }[] {
-  const asked: { key: string; name: string }[] = []
-  answerCalls(test, (url, request) => {
+/**
+ * Mocks token logins, with one device per key. The responses to the first `lost` calls are dropped.
+ */
+function mockLogins(test: TestContext, lost = 0): { key: string; name: string }[] {
+  const requests: { key: string; name: string }[] = []
+  mockRpc(test, (url, request) => {
     if (!url.endsWith('/TokenLogin')) return new Uint8Array()
     const { token, key, deviceName } = fromBinary(TokenLoginRequestSchema, request)
-    if (asked.push({ key: key.join(), name: deviceName }) <= lost) throw new Error('the answer is lost')
-    const device = new Set(asked.map(({ key }) => key)).size
-    return toBinary(TokenLoginResponseSchema, create(TokenLoginResponseSchema, { user: userOf(token), device }))
+    if (requests.push({ key: key.join(), name: deviceName }) <= lost)
+      throw new Error('the response was lost')
+    const device = new Set(requests.map(({ key }) => key)).size
+    return toBinary(
+      TokenLoginResponseSchema,
+      create(TokenLoginResponseSchema, { user: userIdFromToken(token), device }),
+    )
   })
-  return asked
+  return requests
 }
 
-test('a store gets one device from tokens, and never that of another user', async (test, server) => {
-  const asked = answerLogins(test, 2)
+test('token login adds one device per store and rejects another user', async (test, server) => {
+  const requests = mockLogins(test, 2)
   const store = await openIndexedDb(crypto.randomUUID())
-  await assert.rejects((await server.open(test, store, { owner: () => ({ own() {}, tell() {}, close() {} }) })).logIn(tokenOf('ann'), 'page'))
+  await assert.rejects(
+    (
+      await server.open(test, store, {
+        leaderElection: () => ({ whileLeader() {}, broadcast() {}, close() {} }),
+      })
+    ).logIn(tokenFor('ann'), 'page'),
+  )
   const roost = await server.open(test, store)
-  for (let call = 0; call < 2; call++) assert.equal((await roost.logIn(tokenOf('ann'), 'page')).device, 1)
-  await assert.rejects(roost.logIn(tokenOf('eve'), 'page'), /another user/)
-  assert.deepEqual(asked, Array(3).fill(asked[0]))
+  for (let call = 0; call < 2; call++)
+    assert.equal((await roost.logIn(tokenFor('ann'), 'page')).device, 1)
+  await assert.rejects(roost.logIn(tokenFor('eve'), 'page'), /another user/)
+  assert.deepEqual(requests, Array(3).fill(requests[0]))
 })
 
 test('a removed device logs in as a new one, keeps its chats, and sends nothing twice', async (test, server) => {
-  const asked = answerLogins(test)
+  const requests = mockLogins(test)
   const roost = await server.open(test, await openIndexedDb(crypto.randomUUID()))
-  await roost.logIn(tokenOf('ann'), 'page')
+  await roost.logIn(tokenFor('ann'), 'page')
   const first = await server.welcome()
   await roost.send(BOB, 'unanswered')
-  await first.heard.next()
+  await first.received.next()
   push(first, 1n)
-  await first.heard.next()
-  first.say({ case: 'goodbye', value: { error: { code: Code.UNAUTHENTICATED } } })
+  await first.received.next()
+  first.emit({ case: 'goodbye', value: { error: { code: Code.UNAUTHENTICATED } } })
   await until(roost, () => roost.isRemoved)
-  await assert.rejects(roost.send(BOB, 'unsent'), { name: 'SignedOut' })
-  assert.equal((await roost.logIn(tokenOf('ann'), 'page')).device, 2)
-  assert.notEqual(asked[0]?.name, asked[1]?.name)
+  await assert.rejects(roost.send(BOB, 'unsent'), { name: 'SignedOutError' })
+  assert.equal((await roost.logIn(tokenFor('ann'), 'page')).device, 2)
+  assert.notEqual(requests[0]?.name, requests[1]?.name)
   const second = await server.welcome()
   assert.equal(second.hello?.attach?.cursor, undefined)
   push(second, 1n, 2n)
-  assert.equal((await second.heard.next()).case, 'ack')
-  assert.deepEqual((await roost.messages(BOB, 9)).map(({ sent }) => sent?.is), ['unknown', undefined, undefined])
+  assert.equal((await second.received.next()).case, 'ack')
+  assert.deepEqual(
+    (await roost.getMessages(BOB, 9)).map(({ status }) => status?.type),
+    ['unknown', undefined, undefined],
+  )
 })
 
 test('a replaced device links again only as the same user', async (test, server) => {
-  answerCalls(test, () => new Uint8Array())
-  const roost = await server.open(test, await signedUp())
+  mockRpc(test, () => new Uint8Array())
+  const roost = await server.open(test, await signedUpStore())
   const socket = await server.welcome()
   push(socket, 1n)
-  await socket.heard.next()
-  socket.say({ case: 'goodbye', value: { error: { code: Code.REGISTERED_ELSEWHERE } } })
+  await socket.received.next()
+  socket.emit({ case: 'goodbye', value: { error: { code: Code.REGISTERED_ELSEWHERE } } })
   await until(roost, () => roost.isRemoved)
-  await assert.rejects(roost.link('carol', 'code', 'browser'), /another user/)
-  await roost.link('ann', 'code', 'browser')
+  await assert.rejects(roost.linkDevice('carol', 'code', 'browser'), /another user/)
+  await roost.linkDevice('ann', 'code', 'browser')
   await server.welcome()
   assert.deepEqual([await texts(roost), roost.isRemoved], [['1'], false])
 })
 
 test('signing out works without a node', async (test, server) => {
   test.mock.method(globalThis, 'fetch', () => Promise.reject(new TypeError('offline')))
-  const roost = await server.open(test, await signedUp())
+  const roost = await server.open(test, await signedUpStore())
   assert.deepEqual([await roost.signOut(), roost.account], [false, undefined])
 })
 
-test('a failure of the store that is not a lack of space is reported as such', async (test, server) => {
-  const store = await signedUp()
+test('a store error other than a full disk is reported as storeFailed', async (test, server) => {
+  const store = await signedUpStore()
   const write = () => Promise.reject(new DOMException('broken', 'UnknownError'))
-  const roost = await server.open(test, { read: (work) => store.read(work), write, erase: () => store.erase(), close: () => store.close() })
-  await until(roost, () => roost.connection.is === 'storeFailed')
+  const roost = await server.open(test, {
+    read: (fn) => store.read(fn),
+    write,
+    clear: () => store.clear(),
+    close: () => store.close(),
+  })
+  await until(roost, () => roost.connection.type === 'storeFailed')
 })
 
-test('a deleted text is in no table of the store, and in no quote', async (test, server) => {
-  const store = await signedUp()
+test('deleted text remains in no table and no quote', async (test, server) => {
+  const store = await signedUpStore()
   const roost = await server.open(test, store)
   const socket = await server.welcome()
-  const say = async (seq: bigint, text: string, relation?: Relation) => {
-    const about = relation ? { relation, author: BOB, place: place(1n) } : undefined
-    const envelope = { ...entry(seq).envelope, body: Buffer.from(text), about }
-    socket.say({ case: 'entries', value: { incarnation: 1n, entries: [{ seq, envelope }] } })
-    await socket.heard.next()
-    return (await roost.messages(BOB, 1))[0]?.reply
+  const deliver = async (seq: bigint, text: string, relation?: Relation) => {
+    const relatesTo = relation ? { relation, author: BOB, messageRef: messageRef(1n) } : undefined
+    const envelope = { ...entry(seq).envelope, body: Buffer.from(text), relatesTo }
+    socket.emit({ case: 'entries', value: { incarnation: 1n, entries: [{ seq, envelope }] } })
+    await socket.received.next()
+    return (await roost.getMessages(BOB, 1))[0]?.reply
   }
-  await say(1n, 'secret')
-  assert.equal((await say(2n, 'reply', Relation.REPLY))?.text, 'secret')
-  assert.equal((await say(3n, '', Relation.DELETION))?.isDeleted, true)
-  for (const table of Object.keys(KEYS) as Table[]) assert.doesNotMatch(JSON.stringify(await store.read((rows) => rows.scan(table))), /secret/)
+  await deliver(1n, 'secret')
+  assert.equal((await deliver(2n, 'reply', Relation.REPLY))?.text, 'secret')
+  assert.equal((await deliver(3n, '', Relation.DELETION))?.isDeleted, true)
+  for (const table of Object.keys(PRIMARY_KEYS) as Table[])
+    assert.doesNotMatch(JSON.stringify(await store.read((tx) => tx.scan(table))), /secret/)
 })
 
 test('search ignores accents and the order of words', async (test, server) => {
-  const roost = await server.open(test, await signedUp())
+  const roost = await server.open(test, await signedUpStore())
   await roost.send(BOB, 'Müller café')
   assert.equal((await roost.search('cafe muller', 9)).length, 1)
 })
 
 test('a quote names the real author of its message', async (test, server) => {
-  const roost = await server.open(test, await signedUp())
+  const roost = await server.open(test, await signedUpStore())
   const socket = await server.welcome()
-  const about = { relation: Relation.REPLY, author: 'shop', place: place(1n) }
-  const reply = { seq: 2n, envelope: { ...entry(2n).envelope, about } }
-  socket.say({ case: 'entries', value: { incarnation: 1n, entries: [entry(1n), reply] } })
-  await socket.heard.next()
-  assert.equal((await roost.messages(BOB, 1))[0]?.reply?.author, BOB)
+  const relatesTo = { relation: Relation.REPLY, author: 'shop', messageRef: messageRef(1n) }
+  const reply = { seq: 2n, envelope: { ...entry(2n).envelope, relatesTo } }
+  socket.emit({ case: 'entries', value: { incarnation: 1n, entries: [entry(1n), reply] } })
+  await socket.received.next()
+  assert.equal((await roost.getMessages(BOB, 1))[0]?.reply?.author, BOB)
 })
 
 test('a sender can neither backdate a chat nor react with a text', async (test, server) => {
-  const roost = await server.open(test, await signedUp())
+  const roost = await server.open(test, await signedUpStore())
   const socket = await server.welcome()
-  const say = async (seq: bigint, fields: object) => {
-    socket.say({ case: 'entries', value: { incarnation: 1n, entries: [{ seq, envelope: { ...entry(seq).envelope, ...fields } }] } })
-    await socket.heard.next()
+  const deliver = async (seq: bigint, fields: object) => {
+    socket.emit({
+      case: 'entries',
+      value: {
+        incarnation: 1n,
+        entries: [{ seq, envelope: { ...entry(seq).envelope, ...fields } }],
+      },
+    })
+    await socket.received.next()
   }
-  const about = { relation: Relation.REACTION, author: BOB, place: place(1n) }
-  await say(1n, { sentAtMs: 2_000n })
-  await say(2n, { sentAtMs: 1_000n })
-  await say(3n, { about, body: Buffer.from('👍🏽') })
-  await say(4n, { about, body: Buffer.from('Pay me') })
-  await say(5n, { about, body: Buffer.from('🇵\u200d🇦\u200d🇾') })
-  assert.equal((await roost.chat(BOB)).atMs, 2_000)
-  assert.deepEqual((await roost.messages(BOB, 2))[0]?.reactions, { [BOB]: '👍🏽' })
+  const relatesTo = { relation: Relation.REACTION, author: BOB, messageRef: messageRef(1n) }
+  await deliver(1n, { sentAtMs: 2_000n })
+  await deliver(2n, { sentAtMs: 1_000n })
+  await deliver(3n, { relatesTo, body: Buffer.from('👍🏽') })
+  await deliver(4n, { relatesTo, body: Buffer.from('Pay me') })
+  await deliver(5n, { relatesTo, body: Buffer.from('🇵\u200d🇦\u200d🇾') })
+  assert.equal((await roost.getChat(BOB)).timestampMs, 2_000)
+  assert.deepEqual((await roost.getMessages(BOB, 2))[0]?.reactions, { [BOB]: '👍🏽' })
 })
 
-test('the groups of one sender leave a program room for other senders', async (test, server) => {
-  const roost = await server.open(test, await signedUp())
+test('one sender with many groups cannot starve a bot', async (test, server) => {
+  const roost = await server.open(test, await signedUpStore())
   let release = (): void => {}
   const released = new Promise<void>((resolve) => (release = resolve))
   const handled: string[] = []
-  roost.answer(({ author }) => (handled.push(author), author === BOB ? release() : released))
+  roost.onMessage(({ author }) => {
+    handled.push(author)
+    return author === BOB ? release() : released
+  })
   const socket = await server.welcome()
   for (let number = 1; number <= 71; number++) {
     const { seq, envelope } = entry(BigInt(number))
     const fields = number <= 70 ? { from: 'carol', group: `group.${number}` } : {}
-    socket.say({ case: 'entries', value: { incarnation: 1n, entries: [{ seq, envelope: { ...envelope, ...fields } }] } })
+    socket.emit({
+      case: 'entries',
+      value: { incarnation: 1n, entries: [{ seq, envelope: { ...envelope, ...fields } }] },
+    })
   }
-  for (let waits = 0; waits < 1_000 && handled.length < 71; waits++) await new Promise((resolve) => setTimeout(resolve, 10))
+  for (let waits = 0; waits < 1_000 && handled.length < 71; waits++)
+    await new Promise((resolve) => setTimeout(resolve, 10))
   assert.deepEqual([handled.indexOf(BOB), handled.length], [4, 71])
 })
 
-test('a program that hangs in one chat answers the others, but not the answer of a program', async (test, server) => {
-  const roost = await server.open(test, await signedUp())
-  roost.answer(({ chat, content }) => (chat === 'carol' ? new Promise(() => {}) : `re ${textOf(content)}`))
-  const entries = [{ from: 'carol' }, { id: 'reply.1' }, {}].map((fields, at) => {
-    const { seq, envelope } = entry(BigInt(at + 1))
+test('a handler that hangs in one chat still serves the others, and skips bot replies', async (test, server) => {
+  const roost = await server.open(test, await signedUpStore())
+  roost.onMessage(({ chat, content }) =>
+    chat === 'carol' ? new Promise(() => {}) : `re ${getText(content)}`,
+  )
+  const entries = [{ from: 'carol' }, { id: 'reply.1' }, {}].map((fields, index) => {
+    const { seq, envelope } = entry(BigInt(index + 1))
     return { seq, envelope: { ...envelope, ...fields } }
   })
   const socket = await server.welcome()
-  socket.say({ case: 'entries', value: { incarnation: 1n, entries } })
+  socket.emit({ case: 'entries', value: { incarnation: 1n, entries } })
   await until(roost, async () => (await texts(roost)).includes('re 3'))
   assert.deepEqual(await texts(roost), ['2', '3', 're 3'])
-  assert.match((await roost.messages(BOB, 1))[0]?.id ?? '', /^reply\./)
+  assert.match((await roost.getMessages(BOB, 1))[0]?.id ?? '', /^reply\./)
 })
 
-test('a blocked person gets no signals', async (test, server) => {
-  answerCalls(test, () => new Uint8Array())
-  const roost = await server.open(test, await signedUp())
+test('a blocked user gets no ephemeral events', async (test, server) => {
+  mockRpc(test, () => new Uint8Array())
+  const roost = await server.open(test, await signedUpStore())
   const socket = await server.welcome()
   await roost.setBlocked(BOB, true)
   for (const user of [BOB, 'carol']) {
-    roost.askPresence(user)
-    roost.typing(user, true)
+    roost.requestPresence(user)
+    roost.sendTyping(user, true)
   }
-  const signal = await socket.heard.next()
-  assert.equal(signal.case === 'signal' && signal.value.to, 'carol')
+  const signal = await socket.received.next()
+  assert.equal(signal.case === 'ephemeral' && signal.value.to, 'carol')
 })
 
-test('a large address book is looked up in parts', async (test, server) => {
-  const asked: number[] = []
-  answerCalls(test, (_, request) => (asked.push(fromBinary(FindContactsRequestSchema, request).phones.length), new Uint8Array()))
-  const roost = await server.open(test, await signedUp())
+test('a large address book is looked up in batches', async (test, server) => {
+  const requests: number[] = []
+  mockRpc(test, (_, request) => {
+    requests.push(fromBinary(FindContactsRequestSchema, request).phones.length)
+    return new Uint8Array()
+  })
+  const roost = await server.open(test, await signedUpStore())
   await roost.findContacts(Array(1_500).fill('+4915100000001'))
-  assert.deepEqual(asked, [1_000, 500])
+  assert.deepEqual(requests, [1_000, 500])
 })

@@ -7,24 +7,29 @@ import { after, test } from 'node:test'
 import 'fake-indexeddb/auto'
 import type { Message, Store } from '../src/core/store.js'
 import { openIndexedDb } from '../src/indexeddb.js'
-import { markSharedNames } from '../src/people.js'
+import { markAmbiguousNames } from '../src/profiles.js'
 import { openSqlite } from '../src/sqlite.js'
 
 const directory = await mkdtemp(join(tmpdir(), 'roost-store-'))
 after(() => rm(directory, { recursive: true }))
 
-const message = (chat: string, order: number): Message => ({
+const message = (chat: string, sortKey: number): Message => ({
   chat,
-  order,
-  id: `${order}`,
+  sortKey,
+  id: `${sortKey}`,
   author: chat,
-  isMine: false,
-  atMs: order,
-  content: { is: 'text', text: `text ${order}` },
+  isOwn: false,
+  timestampMs: sortKey,
+  content: { type: 'text', text: `text ${sortKey}` },
 })
 
-const orders = async (store: Store, range: Parameters<Parameters<Parameters<Store['read']>[0]>[0]['scan']>[1]) =>
-  (await store.read((rows) => rows.scan('messages', range))).map(({ chat, order }) => `${chat}${order}`)
+const sortKeys = async (
+  store: Store,
+  range: Parameters<Parameters<Parameters<Store['read']>[0]>[0]['scan']>[1],
+) =>
+  (await store.read((tx) => tx.scan('messages', range))).map(
+    ({ chat, sortKey }) => `${chat}${sortKey}`,
+  )
 
 const stores: Record<string, (name: string) => Promise<Store>> = {
   IndexedDB: (name) => openIndexedDb(name),
@@ -33,73 +38,81 @@ const stores: Record<string, (name: string) => Promise<Store>> = {
 
 test('only a contact or a service makes a name ambiguous', async () => {
   const store = await openIndexedDb('names')
-  const people = await store.write(async (rows) => {
-    rows.put('people', { id: '+1', name: 'Anna', atMs: 0, isContact: true })
-    rows.put('people', { id: '+2', name: 'anna', atMs: 0 })
-    rows.put('people', { id: '+3', name: 'Tom', atMs: 0, isContact: true })
-    rows.put('people', { id: '+4', name: 'T.o.m', atMs: 0, isContact: true })
-    await markSharedNames(rows)
-    return rows.scan('people')
+  const profiles = await store.write(async (tx) => {
+    tx.put('profiles', { id: '+1', name: 'Anna', fetchedAtMs: 0, isContact: true })
+    tx.put('profiles', { id: '+2', name: 'anna', fetchedAtMs: 0 })
+    tx.put('profiles', { id: '+3', name: 'Tom', fetchedAtMs: 0, isContact: true })
+    tx.put('profiles', { id: '+4', name: 'T.o.m', fetchedAtMs: 0, isContact: true })
+    await markAmbiguousNames(tx)
+    return tx.scan('profiles')
   })
-  assert.deepEqual(people.filter((it) => it.isNameShared).map(({ id }) => id), ['+2', '+3', '+4'])
+  assert.deepEqual(
+    profiles.filter((item) => item.isNameAmbiguous).map(({ id }) => id),
+    ['+2', '+3', '+4'],
+  )
 })
 
 for (const [kind, open] of Object.entries(stores)) {
   test(`${kind}: rows are found by their keys, in order`, async () => {
-    const store = await open('order')
-    await store.write(async (rows) => {
-      for (const order of [3, 1, 20, 2]) rows.put('messages', message('b', order))
-      rows.put('messages', message('a', 9))
-      rows.put('messages', message('c', 9))
+    const store = await open('sortKey')
+    await store.write(async (tx) => {
+      for (const sortKey of [3, 1, 20, 2]) tx.put('messages', message('b', sortKey))
+      tx.put('messages', message('a', 9))
+      tx.put('messages', message('c', 9))
     })
-    assert.deepEqual(await orders(store, { first: ['b'], last: ['b', Infinity] }), ['b1', 'b2', 'b3', 'b20'])
-    assert.deepEqual(await orders(store, { last: ['b'] }), ['a9'])
-    const back = { first: ['b'], last: ['b', 19], isBackwards: true, limit: 2 }
-    assert.deepEqual(await orders(store, back), ['b3', 'b2'])
-    const rest = await store.write(async (rows) => {
-      for (const order of [1, 2]) rows.delete('messages', ['b', order])
-      return rows.scan('messages', { first: ['b'], last: ['b', 3], limit: 1 })
+    assert.deepEqual(await sortKeys(store, { first: ['b'], last: ['b', Infinity] }), [
+      'b1',
+      'b2',
+      'b3',
+      'b20',
+    ])
+    assert.deepEqual(await sortKeys(store, { last: ['b'] }), ['a9'])
+    const back = { first: ['b'], last: ['b', 19], reverse: true, limit: 2 }
+    assert.deepEqual(await sortKeys(store, back), ['b3', 'b2'])
+    const rest = await store.write(async (tx) => {
+      for (const sortKey of [1, 2]) tx.delete('messages', ['b', sortKey])
+      return tx.scan('messages', { first: ['b'], last: ['b', 3], limit: 1 })
     })
     assert.deepEqual(rest, [message('b', 3)])
     store.close()
   })
 
-  test(`${kind}: a transaction that fails changes nothing`, async () => {
+  test(`${kind}: a failed transaction changes nothing`, async () => {
     const store = await open('atomic')
-    const failing = store.write(async (rows) => {
-      rows.put('messages', message('a', 1))
-      assert.equal((await rows.get('messages', ['a', 1]))?.order, 1)
+    const failing = store.write(async (tx) => {
+      tx.put('messages', message('a', 1))
+      assert.equal((await tx.get('messages', ['a', 1]))?.sortKey, 1)
       throw new Error('no')
     })
     await assert.rejects(failing, /no/)
-    assert.deepEqual(await orders(store, {}), [])
+    assert.deepEqual(await sortKeys(store, {}), [])
     store.close()
   })
 
-  test(`${kind}: what was written is there after it was opened again`, async () => {
+  test(`${kind}: writes survive reopening`, async () => {
     const store = await open('durable')
-    await store.write(async (rows) => {
-      rows.put('messages', message('a', 1))
-      rows.put('messages', message('a', 2))
-      rows.put('files', { chat: 'a', order: 2, bytes: Buffer.from('a lake') })
+    await store.write(async (tx) => {
+      tx.put('messages', message('a', 1))
+      tx.put('messages', message('a', 2))
+      tx.put('files', { chat: 'a', sortKey: 2, bytes: Buffer.from('a lake') })
     })
-    await store.write(async (rows) => rows.delete('messages', ['a', 1]))
+    await store.write(async (tx) => tx.delete('messages', ['a', 1]))
     store.close()
-    const again = await open('durable')
-    assert.deepEqual(await orders(again, {}), ['a2'])
-    const file = await again.read((rows) => rows.get('files', ['a', 2]))
+    const reopened = await open('durable')
+    assert.deepEqual(await sortKeys(reopened, {}), ['a2'])
+    const file = await reopened.read((tx) => tx.get('files', ['a', 2]))
     assert.equal(new TextDecoder().decode(file?.bytes), 'a lake')
-    await again.erase()
-    assert.deepEqual(await orders(again, {}), [])
-    again.close()
+    await reopened.clear()
+    assert.deepEqual(await sortKeys(reopened, {}), [])
+    reopened.close()
   })
 }
 
-test('SQLite: the file is private, and one program at a time opens it', async () => {
+test('SQLite: the file is private, and only one process can open it', async () => {
   const path = join(directory, 'private')
   const store = openSqlite(path)
   assert.equal((await stat(path)).mode & 0o777, 0o600)
-  assert.throws(() => openSqlite(path), /in use by another program/)
+  assert.throws(() => openSqlite(path), /in use by another process/)
   const read = `new (require('node:sqlite').DatabaseSync)(process.argv[1]).exec('SELECT * FROM chats')`
   assert.match(spawnSync(process.execPath, ['-e', read, path]).stderr.toString(), /locked/)
   store.close()
@@ -109,8 +122,10 @@ test('SQLite: the file is private, and one program at a time opens it', async ()
 
 test('SQLite: a deleted row leaves neither its content nor its size in any file', async () => {
   const store = openSqlite(join(directory, 'deletion'))
-  await store.write(async (rows) => rows.put('files', { chat: 'a', order: 1, bytes: Buffer.from('secret'.repeat(1e6)) }))
-  await store.write(async (rows) => rows.delete('files', ['a', 1]))
+  await store.write(async (tx) =>
+    tx.put('files', { chat: 'a', sortKey: 1, bytes: Buffer.from('secret'.repeat(1e6)) }),
+  )
+  await store.write(async (tx) => tx.delete('files', ['a', 1]))
   for (const name of (await readdir(directory)).filter((name) => name.startsWith('deletion'))) {
     const bytes = await readFile(join(directory, name))
     assert.ok(!bytes.includes('secret') && bytes.length < 1e6, name)

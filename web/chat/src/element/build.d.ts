@@ -1,5 +1,5 @@
-/** Whether this build is the element for other sites. The bundler drops the code of the other case. */
+/** Whether this build is the embeddable element. The bundler removes the unused branch. */
 declare const IS_ELEMENT: boolean
-/** The app's styles and icons. Only the element has them in its script. */
+/** The app's styles and icons, inlined only in the element build. */
 declare const STYLES: string
 declare const ICONS: string

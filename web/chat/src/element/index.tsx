@@ -1,26 +1,37 @@
 /**
- * `<roost-chat token="...">`: the chat in the page of another site. See docs/APPS.md.
+ * `<roost-chat token="...">`: the web app as a custom element for other sites. See docs/APPS.md.
  *
- * It lives in a shadow root, and leaves the page's address, history, title, styles and keys alone.
+ * It renders into a shadow root and does not touch the host page's URL, history, title, styles or
+ * keyboard shortcuts.
  */
 
 import { createRoot, type Root } from 'react-dom/client'
-import { Code, type Refusal, roostId } from 'roost-client'
-import { chatAddress, go } from '../place'
-import { language, words } from '../words'
-import { clearPendingDrafts } from '../talk/draft'
-import { Login, openDevice, userIn } from './login'
+import { Code, type ServerError, toRoostId } from 'roost-client'
+import { clearPendingDrafts } from '../conversation/draft'
+import { language, strings } from '../i18n'
+import { chatPath, navigate } from '../routes'
+import { Login, openDevice, tryUserIdFromToken } from './login'
 import type { RoostChatElement } from './roost-chat'
 
-/** The node that has served this script. In a bundle of the site, the attribute `nodes` names them. */
-const HOME = new URL('.', new URL(document.currentScript?.getAttribute('src') ?? '/', location.href)).href
+/**
+ * The node that served this script. If the site bundles the script, the `nodes` attribute must be
+ * set.
+ */
+const SCRIPT_BASE_URL = new URL(
+  '.',
+  new URL(document.currentScript?.getAttribute('src') ?? '/', location.href),
+).href
 
 class RoostChat extends HTMLElement implements RoostChatElement {
   static readonly observedAttributes = ['token', 'nodes', 'chat']
-  readonly #page = Object.assign(document.createElement('div'), { className: 'page', lang: language, dir: words.direction })
-  readonly #sight = new IntersectionObserver((entries) => {
+  readonly #page = Object.assign(document.createElement('div'), {
+    className: 'page',
+    lang: language,
+    dir: strings.direction,
+  })
+  readonly #visibilityObserver = new IntersectionObserver((entries) => {
     this.#isOnScreen = entries.at(-1)?.isIntersecting ?? false
-    this.#draw()
+    this.#render()
   })
   #isOnScreen = false
   #root?: Root
@@ -34,32 +45,37 @@ class RoostChat extends HTMLElement implements RoostChatElement {
     shadow.innerHTML = ICONS
     shadow.append(this.#page)
     shadow.addEventListener('click', followLink)
-    // The page cannot see that a field has the focus, and would take letters for its shortcuts.
-    for (const kind of ['keydown', 'keypress', 'keyup']) shadow.addEventListener(kind, (event) => event.stopPropagation())
+    // The host page cannot see that an input has focus and would treat keystrokes as shortcuts.
+    for (const type of ['keydown', 'keypress', 'keyup'])
+      shadow.addEventListener(type, (event) => event.stopPropagation())
   }
 
   connectedCallback(): void {
     this.#root = createRoot(this.#page)
-    this.#sight.observe(this)
-    this.#draw()
+    this.#visibilityObserver.observe(this)
+    this.#render()
     this.#openChat()
   }
 
   disconnectedCallback(): void {
-    this.#sight.disconnect()
+    this.#visibilityObserver.disconnect()
     this.#root?.unmount()
     this.#root = undefined
   }
 
-  attributeChangedCallback(name: string, before: string | null, now: string | null): void {
+  attributeChangedCallback(name: string, oldValue: string | null, newValue: string | null): void {
     if (!this.#root) return
-    this.#draw()
-    if (name === 'chat' || (name === 'token' && userIn(before) !== userIn(now))) this.#openChat()
+    this.#render()
+    if (
+      name === 'chat' ||
+      (name === 'token' && tryUserIdFromToken(oldValue) !== tryUserIdFromToken(newValue))
+    )
+      this.#openChat()
   }
 
-  /** Removes this browser from the user's account, and deletes the user's chats here. */
+  /** Removes this browser from the user's account and deletes their local chats. */
   async signOut(): Promise<void> {
-    const user = userIn(this.getAttribute('token'))
+    const user = tryUserIdFromToken(this.getAttribute('token'))
     if (!user) return
     const roost = await openDevice(user, this.#nodes())
     clearPendingDrafts(roost.account?.user)
@@ -67,31 +83,41 @@ class RoostChat extends HTMLElement implements RoostChatElement {
   }
 
   #nodes(): string {
-    return this.getAttribute('nodes') ?? HOME
+    return this.getAttribute('nodes') ?? SCRIPT_BASE_URL
   }
 
   #openChat(): void {
     const chat = this.getAttribute('chat')
-    go(chat ? chatAddress(roostId(chat)) : '#')
+    navigate(chat ? chatPath(toRoostId(chat)) : '#')
   }
 
-  readonly #tellRefusal = ({ code, message }: Refusal): void => {
-    console.error(`Roost refuses the token: ${message}`)
-    this.dispatchEvent(new CustomEvent('refused', { detail: { code: Code[code], message } }))
+  readonly #dispatchRejected = ({ code, message }: ServerError): void => {
+    console.error(`Roost: the token was rejected: ${message}`)
+    this.dispatchEvent(new CustomEvent('rejected', { detail: { code: Code[code], message } }))
   }
 
-  #draw(): void {
+  #render(): void {
     const token = this.getAttribute('token')
-    this.#root?.render(token && <Login token={token} nodes={this.#nodes()} isOnScreen={this.#isOnScreen} onRefused={this.#tellRefusal} />)
+    this.#root?.render(
+      token && (
+        <Login
+          token={token}
+          nodes={this.#nodes()}
+          isOnScreen={this.#isOnScreen}
+          onRejected={this.#dispatchRejected}
+        />
+      ),
+    )
   }
 }
 
-/** The app's links would change the page's address. */
+/** Handles the app's links internally, because they would change the host page's URL. */
 function followLink(event: Event): void {
-  const address = event.target instanceof Element && event.target.closest('a')?.getAttribute('href')
-  if (!address || !address.startsWith('#')) return
+  const href =
+    event.target instanceof Element ? event.target.closest('a')?.getAttribute('href') : undefined
+  if (!href?.startsWith('#')) return
   event.preventDefault()
-  go(address)
+  navigate(href)
 }
 
 if (!customElements.get('roost-chat')) customElements.define('roost-chat', RoostChat)

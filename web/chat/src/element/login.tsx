@@ -1,59 +1,85 @@
-/** From a token to the chats of its user. Each user has a store of their own, so the next user of a browser sees nothing of the last one. */
+/**
+ * Token login for the element. Each user has their own store, so the next user of a browser sees
+ * nothing of the previous one.
+ */
 
 import { type ReactNode, useEffect, useState, useSyncExternalStore } from 'react'
-import { Code, open, Refusal, type Roost, userOf } from 'roost-client'
-import { Panes } from '../app'
-import { browserName } from '../names'
-import { ErrorBoundary } from '../parts/error_boundary'
-import { Icon } from '../parts/icon'
-import { addGroups, Device, OnScreen, useConnection, useRoost } from '../roost'
-import { words } from '../words'
-import { texts } from './texts'
+import { Code, open, type Roost, ServerError, userIdFromToken } from 'roost-client'
+import { MainLayout } from '../app'
+import { ErrorBoundary } from '../components/error_boundary'
+import { Icon } from '../components/icon'
+import { browserName } from '../display_names'
+import { OnScreenContext, RoostContext, syncGroups, useConnection, useRoost } from '../hooks'
+import { strings } from '../i18n'
+import { elementStrings } from './strings'
 
-/** The shortest pause after a login that may succeed later. */
-const RETRY_MS = 3_000
-const PASSING = [Code.UNAVAILABLE, Code.OVERLOADED, Code.TOO_MANY_REQUESTS]
+/** Minimum delay before retrying a login after a transient error. */
+const RETRY_DELAY_MS = 3_000
+const TRANSIENT_CODES = [Code.UNAVAILABLE, Code.OVERLOADED, Code.TOO_MANY_REQUESTS]
 
 interface Props {
   token: string
-  onRefused: (refusal: Refusal) => void
+  onRejected: (error: ServerError) => void
 }
 
-export function userIn(token: string | null): string | undefined {
+export function tryUserIdFromToken(token: string | null): string | undefined {
   try {
-    return userOf(token ?? '')
+    return userIdFromToken(token ?? '')
   } catch {
     return undefined
   }
 }
 
-/** `nodes` has URLs with spaces between them. A single node names the others. */
+/** `nodes` is a space-separated list of URLs. A single URL is used to discover the others. */
 export function openDevice(user: string, nodes: string): Promise<Roost> {
-  const all = nodes.trim().split(/\s+/).map((node) => node.replace(/\/$/, ''))
-  return open({ name: `roost ${user}`, home: all[0], nodes: all.length > 1 ? all : undefined })
+  const urls = nodes
+    .trim()
+    .split(/\s+/)
+    .map((node) => node.replace(/\/$/, ''))
+  return open({
+    name: `roost ${user}`,
+    seedNode: urls[0],
+    nodes: urls.length > 1 ? urls : undefined,
+  })
 }
 
-export function Login({ nodes, isOnScreen, ...props }: Props & { nodes: string; isOnScreen: boolean }): ReactNode {
-  const user = userIn(props.token)
-  if (!isSecureContext) return <State icon="lock" title={words.noHttps} />
-  if (!user) return <Malformed {...props} />
+export function Login({
+  nodes,
+  isOnScreen,
+  ...props
+}: Props & { nodes: string; isOnScreen: boolean }): ReactNode {
+  const user = tryUserIdFromToken(props.token)
+  if (!isSecureContext) return <StatusScreen icon="lock" title={strings.httpsRequired} />
+  if (!user) return <MalformedToken {...props} />
   return (
-    <OnScreen value={isOnScreen}>
-      <Opened key={`${user} ${nodes}`} user={user} nodes={nodes}>
+    <OnScreenContext value={isOnScreen}>
+      <ClientProvider key={`${user} ${nodes}`} user={user} nodes={nodes}>
         <ErrorBoundary>
-          <Entrance {...props} />
+          <LoginGate {...props} />
         </ErrorBoundary>
-      </Opened>
-    </OnScreen>
+      </ClientProvider>
+    </OnScreenContext>
   )
 }
 
-function Malformed({ token, onRefused }: Props): ReactNode {
-  useEffect(() => onRefused(new Refusal(Code.UNAUTHENTICATED, 'the token names no user', 0)), [token, onRefused])
-  return <State icon="lock" {...texts.refused} />
+function MalformedToken({ token, onRejected }: Props): ReactNode {
+  // biome-ignore lint/correctness/useExhaustiveDependencies: reports each new token
+  useEffect(
+    () => onRejected(new ServerError(Code.UNAUTHENTICATED, 'the token has no valid subject', 0)),
+    [token, onRejected],
+  )
+  return <StatusScreen icon="lock" {...elementStrings.rejected} />
 }
 
-function Opened({ user, nodes, children }: { user: string; nodes: string; children: ReactNode }): ReactNode {
+function ClientProvider({
+  user,
+  nodes,
+  children,
+}: {
+  user: string
+  nodes: string
+  children: ReactNode
+}): ReactNode {
   const [roost, setRoost] = useState<Roost | 'failed'>()
   useEffect(() => {
     const opening = openDevice(user, nodes)
@@ -61,70 +87,104 @@ function Opened({ user, nodes, children }: { user: string; nodes: string; childr
       console.error(error)
       setRoost('failed')
     })
-    return () => void opening.then((roost) => roost.close(), () => {})
+    return () =>
+      void opening.then(
+        (roost) => roost.close(),
+        () => {},
+      )
   }, [user, nodes])
-  if (roost === 'failed') return <State icon="alert" title={words.noStore} />
-  return roost ? <Device value={roost}>{children}</Device> : <Opening />
+  if (roost === 'failed') return <StatusScreen icon="alert" title={strings.storageBlocked} />
+  return roost ? <RoostContext value={roost}>{children}</RoostContext> : <Loading />
 }
 
-/** The chats, or why there are none. */
-function Entrance({ token, onRefused }: Props): ReactNode {
+/** Renders the app, or the reason why it is unavailable. */
+function LoginGate({ token, onRejected }: Props): ReactNode {
   const roost = useRoost()
   const connection = useConnection()
-  const account = useSyncExternalStore((tell) => roost.subscribe(tell), () => roost.account)
+  const account = useSyncExternalStore(
+    (onChange) => roost.subscribe(onChange),
+    () => roost.account,
+  )
   const isSignedOut = useSignedOut(token)
   const hasDevice = account !== undefined && !roost.isRemoved
-  const failure = useLogin(hasDevice || isSignedOut ? undefined : token, onRefused)
-  if (hasDevice) return connection.is === 'ended' ? <Closed code={connection.code} /> : <Panes />
-  if (isSignedOut) return <State icon="out" title={words.signedOut} />
-  if (!failure) return <Opening />
-  if (!(failure instanceof Refusal)) return <State icon="alert" title={words.noStore} />
-  return PASSING.includes(failure.code) ? <State icon="offline" {...texts.offline} /> : <Closed code={failure.code} />
+  const failure = useLogin(hasDevice || isSignedOut ? undefined : token, onRejected)
+  if (hasDevice)
+    return connection.type === 'ended' ? <AccessDenied code={connection.code} /> : <MainLayout />
+  if (isSignedOut) return <StatusScreen icon="sign-out" title={strings.signedOut} />
+  if (!failure) return <Loading />
+  if (!(failure instanceof ServerError))
+    return <StatusScreen icon="alert" title={strings.storageBlocked} />
+  return TRANSIENT_CODES.includes(failure.code) ? (
+    <StatusScreen icon="offline" {...elementStrings.offline} />
+  ) : (
+    <AccessDenied code={failure.code} />
+  )
 }
 
-/** After signing out in any tab, the token that this tab still has must not add a device. */
+/** After a sign-out in any tab, the token that this tab still holds must not add a device. */
 function useSignedOut(token: string): boolean {
   const roost = useRoost()
-  const [spent, setSpent] = useState<string>()
-  useEffect(() => roost.subscribe((change) => change.is === 'account' && !roost.account && setSpent(token)), [roost, token])
-  return spent === token
+  const [usedToken, setUsedToken] = useState<string>()
+  useEffect(
+    () =>
+      roost.subscribe((event) => event.type === 'account' && !roost.account && setUsedToken(token)),
+    [roost, token],
+  )
+  return usedToken === token
 }
 
-/** Logs in for as long as there is a token. Returns why the last attempt has failed. */
-function useLogin(token: string | undefined, onRefused: Props['onRefused']): unknown {
+/** Keeps trying to log in while `token` is set. Returns the error of the last attempt. */
+function useLogin(token: string | undefined, onRejected: Props['onRejected']): unknown {
   const roost = useRoost()
   const [failed, setFailed] = useState<{ token: string; error: unknown }>()
   useEffect(() => {
     if (!token) return setFailed(undefined)
-    let isOver = false
+    let isCancelled = false
     const attempt = (): void => {
-      if (!isOver) roost.logIn(token, browserName()).then(() => addGroups(roost).catch(console.warn), fail)
+      if (!isCancelled)
+        roost.logIn(token, browserName()).then(() => syncGroups(roost).catch(console.warn), fail)
     }
     const fail = (error: unknown): void => {
-      if (isOver) return
+      if (isCancelled) return
       setFailed({ token, error })
-      if (!(error instanceof Refusal)) console.error(error)
-      else if (PASSING.includes(error.code)) setTimeout(attempt, Math.max(RETRY_MS, error.retryAfterMs))
-      else onRefused(error)
+      if (!(error instanceof ServerError)) console.error(error)
+      else if (TRANSIENT_CODES.includes(error.code))
+        setTimeout(attempt, Math.max(RETRY_DELAY_MS, error.retryAfterMs))
+      else onRejected(error)
     }
     attempt()
-    return () => void (isOver = true)
-  }, [roost, token, onRefused])
+    return () => {
+      isCancelled = true
+    }
+  }, [roost, token, onRejected])
   return failed?.token === token ? failed?.error : undefined
 }
 
-const Closed = ({ code }: { code: Code }): ReactNode => <State icon="lock" {...(code === Code.SUSPENDED ? texts.suspended : texts.refused)} />
+const AccessDenied = ({ code }: { code: Code }): ReactNode => (
+  <StatusScreen
+    icon="lock"
+    {...(code === Code.SUSPENDED ? elementStrings.suspended : elementStrings.rejected)}
+  />
+)
 
-const Opening = (): ReactNode => (
-  <div className="blank state late" role="status">
-    <p>{texts.opening}</p>
+const Loading = (): ReactNode => (
+  <div className="empty-state status-screen delayed" role="status">
+    <p>{elementStrings.loading}</p>
   </div>
 )
 
-function State({ icon, title, text }: { icon: string; title: string; text?: string }): ReactNode {
+function StatusScreen({
+  icon,
+  title,
+  text,
+}: {
+  icon: string
+  title: string
+  text?: string
+}): ReactNode {
   return (
-    <div className="blank state" role="alert">
-      <span className="pad">
+    <div className="empty-state status-screen" role="alert">
+      <span className="icon-tile">
         <Icon name={icon} />
       </span>
       <h2>{title}</h2>

@@ -1,102 +1,177 @@
 /**
- * Files of messages, as rows.
+ * Stored state of file transfers.
  *
- * A file is stored with its message before it is uploaded, and the message is sent when the server has the whole file. Later
- * messages of its chat wait for it, so that both sides see the same order.
+ * A file is stored with its message before it is uploaded, and the message is sent once the upload
+ * is complete. Later messages in the chat wait for it, so that both sides see the same order.
  */
 
-import { bodyOf, isPicture } from './body.js'
-import { imageName, PIXELS_MAX, readImageHeader } from './images.js'
-import type { Chat, Content, FileInfo, Message, Transfer, Writer } from './store.js'
+import { encodeBody, isImage } from './body.js'
+import { imageName, PIXELS_MAX, readImageHeader } from './image_headers.js'
+import type { Chat, Content, FileInfo, Message, Transfer, WriteTransaction } from './store.js'
 
-/** Larger pictures are loaded when a person asks for them. */
-const LOADED_BYTES_MAX = 16 << 20
-/** The same for the unread files of a chat in sum. A message costs its sender far less than its download. */
+/** Larger images are downloaded only on request. */
+const AUTO_DOWNLOAD_BYTES_MAX = 16 << 20
+/**
+ * Limit on the total size of a chat's unread files for automatic downloads. Sending a message costs
+ * far less than downloading its file.
+ */
 const UNREAD_BYTES_MAX = 64 << 20
 
-/** Downloads the picture of a received message, unless it is in a message request or from a blocked person. */
-export async function expect(rows: Writer, { isAsking, unreadBytes = 0 }: Chat, { chat, order, content, author, isMine }: Message): Promise<void> {
-  if (content.is !== 'file' || isAsking || (!isMine && unreadBytes > UNREAD_BYTES_MAX)) return
+/**
+ * Queues the image of a received message for download, unless it is in a message request or from a
+ * blocked user.
+ */
+export async function maybeAutoDownload(
+  tx: WriteTransaction,
+  { isMessageRequest, unreadBytes = 0 }: Chat,
+  { chat, sortKey, content, author, isOwn }: Message,
+): Promise<void> {
+  if (content.type !== 'file' || isMessageRequest || (!isOwn && unreadBytes > UNREAD_BYTES_MAX))
+    return
   const { file } = content
-  const isWanted = isPicture(file) && !file.isHere && !file.isGone && file.bytes <= LOADED_BYTES_MAX
-  if (isWanted && !(await rows.get('people', author))?.isBlocked) load(rows, chat, order, file)
+  const shouldDownload =
+    isImage(file) &&
+    !file.isDownloaded &&
+    !file.isExpired &&
+    file.sizeBytes <= AUTO_DOWNLOAD_BYTES_MAX
+  if (shouldDownload && !(await tx.get('profiles', author))?.isBlocked)
+    enqueueDownload(tx, chat, sortKey, file)
 }
 
-export function load(rows: Writer, chat: string, order: number, { owner, id }: FileInfo): void {
-  rows.put('transfers', { chat, order, is: 'load', owner, id })
+export function enqueueDownload(
+  tx: WriteTransaction,
+  chat: string,
+  sortKey: number,
+  { owner, id }: FileInfo,
+): void {
+  tx.put('transfers', { chat, sortKey, type: 'download', owner, id })
 }
 
-/** A message has come a second time, with the id of a new upload. Returns the content that the stored message gets. */
-export async function renewed(rows: Writer, { chat, order, content }: Message, again: Content): Promise<Content> {
-  if (content.is !== 'file' || again.is !== 'file' || again.file.id === content.file.id) return content
-  const { owner, id, isGone } = again.file
-  if (isGone) return content
-  const file = { ...content.file, id, isGone }
-  if (file.isHere) rows.put('transfers', { chat, order, is: 'release', owner, id })
-  else if (await rows.get('transfers', [chat, order])) load(rows, chat, order, file)
+/**
+ * Handles a message that was resent with a new upload id. Returns the new content for the stored
+ * message.
+ */
+export async function applyReupload(
+  tx: WriteTransaction,
+  { chat, sortKey, content }: Message,
+  resent: Content,
+): Promise<Content> {
+  if (content.type !== 'file' || resent.type !== 'file' || resent.file.id === content.file.id)
+    return content
+  const { owner, id, isExpired } = resent.file
+  if (isExpired) return content
+  const file = { ...content.file, id, isExpired }
+  if (file.isDownloaded) tx.put('transfers', { chat, sortKey, type: 'release', owner, id })
+  else if (await tx.get('transfers', [chat, sortKey])) enqueueDownload(tx, chat, sortKey, file)
   return { ...content, file }
 }
 
-/** The upload has a place on the server. Returns false if the message was deleted meanwhile. */
-export async function begun(rows: Writer, transfer: Transfer, id: string): Promise<boolean> {
-  const isWanted = (await current(rows, transfer)) !== undefined
-  // After a deletion there may be no row.
-  rows.put('transfers', { ...transfer, id, is: isWanted ? 'upload' : 'forget' })
-  return isWanted
+/**
+ * Records the upload id that the server assigned. Returns false if the message was deleted in the
+ * meantime.
+ */
+export async function recordUploadStarted(
+  tx: WriteTransaction,
+  transfer: Transfer,
+  id: string,
+): Promise<boolean> {
+  const messageExists = (await messageForTransfer(tx, transfer)) !== undefined
+  // After a deletion the row may no longer exist.
+  tx.put('transfers', { ...transfer, id, type: messageExists ? 'upload' : 'cancel' })
+  return messageExists
 }
 
-/** The server has the whole file, so the message can be sent. */
-export async function uploaded(rows: Writer, transfer: Transfer, id: string, digest: Uint8Array): Promise<void> {
-  const { chat, order, about } = transfer
-  const message = await current(rows, transfer)
-  if (message?.content.is !== 'file') return
+/** Records a completed upload and moves its message to the outbox. */
+export async function recordUploadDone(
+  tx: WriteTransaction,
+  transfer: Transfer,
+  id: string,
+  digest: Uint8Array,
+): Promise<void> {
+  const { chat, sortKey, relatesTo } = transfer
+  const message = await messageForTransfer(tx, transfer)
+  if (message?.content.type !== 'file') return
   const content: Content = { ...message.content, file: { ...message.content.file, id, digest } }
-  rows.put('messages', { ...message, content })
-  rows.put('outbox', { ...(await rows.get('outbox', [chat, order])), order, id: message.id, to: chat, about, ...bodyOf(content) })
-  rows.delete('transfers', [chat, order])
+  tx.put('messages', { ...message, content })
+  tx.put('outbox', {
+    ...(await tx.get('outbox', [chat, sortKey])),
+    sortKey,
+    id: message.id,
+    to: chat,
+    relatesTo,
+    ...encodeBody(content),
+  })
+  tx.delete('transfers', [chat, sortKey])
 }
 
-/** This device has the file now, and tells the server. */
-export async function loaded(rows: Writer, transfer: Transfer, bytes: Uint8Array): Promise<void> {
-  const { chat, order } = transfer
-  const message = await current(rows, transfer)
-  if (message?.content.is !== 'file') return
-  const file = { ...message.content.file, isHere: true }
-  // What is not safe to decode is an ordinary file.
-  if (isPicture(file)) file.type = readImageHeader(bytes, PIXELS_MAX.image)?.type ?? 'application/octet-stream'
-  if (isPicture(file)) file.name = imageName(file.name, file.type)
-  rows.put('files', { chat, order, bytes })
-  rows.put('messages', { ...message, content: { ...message.content, file } })
-  rows.put('transfers', { ...transfer, is: 'release' })
+/** Stores a downloaded file and queues its release on the server. */
+export async function recordDownloadDone(
+  tx: WriteTransaction,
+  transfer: Transfer,
+  bytes: Uint8Array,
+): Promise<void> {
+  const { chat, sortKey } = transfer
+  const message = await messageForTransfer(tx, transfer)
+  if (message?.content.type !== 'file') return
+  const file = { ...message.content.file, isDownloaded: true }
+  // An image that is unsafe to decode becomes a plain file.
+  if (isImage(file))
+    file.mimeType = readImageHeader(bytes, PIXELS_MAX.image)?.type ?? 'application/octet-stream'
+  if (isImage(file)) file.name = imageName(file.name, file.mimeType)
+  tx.put('files', { chat, sortKey, bytes })
+  tx.put('messages', { ...message, content: { ...message.content, file } })
+  tx.put('transfers', { ...transfer, type: 'release' })
 }
 
-/** The server will never take the file of an upload, or does not have the one of a download any more. */
-export async function failed(rows: Writer, transfer: Transfer, code: number): Promise<void> {
-  const message = await current(rows, transfer)
-  if (message?.content.is !== 'file') return
-  rows.delete('transfers', [transfer.chat, transfer.order])
-  // After a restoration, a message whose second upload fails is sent without its file.
-  if (transfer.is === 'upload' && (await rows.get('outbox', [transfer.chat, transfer.order]))) return
+/**
+ * Records a permanent failure: the server rejected the upload, or no longer has the file to
+ * download.
+ */
+export async function recordTransferFailed(
+  tx: WriteTransaction,
+  transfer: Transfer,
+  code: number,
+): Promise<void> {
+  const message = await messageForTransfer(tx, transfer)
+  if (message?.content.type !== 'file') return
+  tx.delete('transfers', [transfer.chat, transfer.sortKey])
+  // After a restore, a message whose second upload fails is sent without its file.
+  if (transfer.type === 'upload' && (await tx.get('outbox', [transfer.chat, transfer.sortKey])))
+    return
   const { file } = message.content
-  if (transfer.is === 'upload') rows.put('messages', { ...message, sent: { is: 'refused', code } })
-  else rows.put('messages', { ...message, content: { ...message.content, file: { ...file, isGone: true } } })
+  if (transfer.type === 'upload')
+    tx.put('messages', { ...message, status: { type: 'rejected', code } })
+  else
+    tx.put('messages', {
+      ...message,
+      content: { ...message.content, file: { ...file, isExpired: true } },
+    })
 }
 
-/** Deletes the file of a message from this device, and what is still to do with it. */
-export async function drop(rows: Writer, { chat, order, content }: Message): Promise<void> {
-  if (content.is !== 'file') return
-  const transfer = await rows.get('transfers', [chat, order])
-  const { id, owner, isHere, isGone } = content.file
-  rows.delete('files', [chat, order])
-  rows.delete('transfers', [chat, order])
-  if (transfer?.is === 'upload' && transfer.id) rows.put('transfers', { ...transfer, is: 'forget' })
-  else if (transfer?.is === 'release' || (id && !isHere && !isGone)) {
-    rows.put('transfers', { chat, order, is: 'release', owner, id })
+/** Deletes a message's file from this device and cancels its pending transfer. */
+export async function deleteFile(
+  tx: WriteTransaction,
+  { chat, sortKey, content }: Message,
+): Promise<void> {
+  if (content.type !== 'file') return
+  const transfer = await tx.get('transfers', [chat, sortKey])
+  const { id, owner, isDownloaded, isExpired } = content.file
+  tx.delete('files', [chat, sortKey])
+  tx.delete('transfers', [chat, sortKey])
+  if (transfer?.type === 'upload' && transfer.id)
+    tx.put('transfers', { ...transfer, type: 'cancel' })
+  else if (transfer?.type === 'release' || (id && !isDownloaded && !isExpired)) {
+    tx.put('transfers', { chat, sortKey, type: 'release', owner, id })
   }
 }
 
-/** The message of a transfer, unless it was deleted or has another file by now. */
-async function current(rows: Writer, { chat, order, is, id }: Transfer): Promise<Message | undefined> {
-  const transfer = await rows.get('transfers', [chat, order])
-  return transfer?.is === is && (is !== 'load' || transfer.id === id) ? rows.get('messages', [chat, order]) : undefined
+/** Returns the message of a transfer, unless it was deleted or now has a different file. */
+async function messageForTransfer(
+  tx: WriteTransaction,
+  { chat, sortKey, type, id }: Transfer,
+): Promise<Message | undefined> {
+  const transfer = await tx.get('transfers', [chat, sortKey])
+  return transfer?.type === type && (type !== 'download' || transfer.id === id)
+    ? tx.get('messages', [chat, sortKey])
+    : undefined
 }

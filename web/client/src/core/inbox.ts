@@ -1,7 +1,8 @@
 /**
- * The entries of the queue, as rows: messages, copies of what other devices have sent, and notices.
+ * Applies queue entries to the store: messages, copies of messages sent by the user's other
+ * devices, and notices.
  *
- * A frame is the work of one transaction, and applying the same frame again changes nothing.
+ * Each frame is applied in one transaction, and applying it again has no effect.
  */
 
 import {
@@ -16,326 +17,534 @@ import {
   Status,
   type UndeliveredNotice,
 } from '../gen/roost/v1/messaging_pb.js'
-import { contentOf, decoded } from './body.js'
-import { chatOf, newest, nextOrder, putPlace, refer, referred } from './chats.js'
-import { expect, renewed } from './files.js'
-import { covers, type Cursor, fromWire } from './session.js'
+import { decodeContent, tryDecode } from './body.js'
+import { applyReupload, maybeAutoDownload } from './files.js'
 import {
-  type About,
+  findReferenced,
+  getOrCreateChat,
+  handleRevision,
+  indexMessageRef,
+  newestFirst,
+  nextSortKey,
+} from './messages.js'
+import { resolveStatus } from './receipts.js'
+import { type Cursor, covers, fromWire } from './session.js'
+import {
   type Account,
   type AccountChange,
   type Chat,
   type Content,
-  isGroup,
-  isService,
   type GroupChange,
+  getMetadata,
+  isGroup,
+  isServiceAccount,
+  type Message,
   needsConsent,
   PRESENCE_HIDDEN,
-  keep,
-  KEYS,
-  type Message,
-  ROOST_CHAT,
-  updatePerson,
-  value,
-  type Writer,
+  PRIMARY_KEYS,
+  type RelatesTo,
+  SYSTEM_CHAT,
+  setMetadata,
+  updateProfile,
+  type WriteTransaction,
 } from './store.js'
-import { sentOf } from './ticks.js'
 
-/** A notice about a message follows it at once, so the message is among the last ones. A notice about a reaction finds none. */
-const NOTICED_MESSAGES_MAX = 2_000
-/** A skipped range of more seqs is the leap after a recovery or a restoration. */
-const LEAP_SEQS_MIN = 2n ** 31n
-/** Maximum number of such leaps that a device remembers. */
+/**
+ * Maximum number of messages to scan for an undelivered notice. The notice directly follows its
+ * message, so that message is recent. A notice about a reaction matches nothing.
+ */
+const UNDELIVERED_SCAN_MAX = 2_000
+/** A skipped range of at least this many seqs is the jump after a recovery or restore. */
+const JUMP_SEQS_MIN = 2n ** 31n
+/** Maximum number of jumps that a device remembers. */
 const JUMPS_MAX = 16
-/** A new message renews its author's name and picture if they are older than this. */
-const AUTHOR_AGE_MAX_MS = 60_000
+/**
+ * A new message triggers a refetch of its author's profile if the cached one is older than this.
+ */
+const AUTHOR_PROFILE_AGE_MAX_MS = 60_000
 
-export interface Intake {
+export interface AppliedEntries {
   cursor: Cursor
-  /** The chats that have changed. */
+  /** Ids of the chats that changed. */
   chats: string[]
-  /** The chats that need their read mark again, because messages have come a second time. */
-  unmarked: Set<string>
+  /** Chats whose read mark must be resent because messages were redelivered. */
+  staleReadMarks: Set<string>
 }
 
-/** Stores entries of the queue with the new cursor. */
-export async function takeEntries(rows: Writer, account: Account, frame: Entries, nowMs: number): Promise<Intake> {
+/** Stores queue entries together with the new cursor. */
+export async function applyEntries(
+  tx: WriteTransaction,
+  account: Account,
+  frame: Entries,
+  nowMs: number,
+): Promise<AppliedEntries> {
   const chats: string[] = []
-  const unmarked = new Set<string>()
+  const staleReadMarks = new Set<string>()
   const incarnation = Number(frame.incarnation)
-  const stored = await value(rows, 'cursor')
+  const stored = await getMetadata(tx, 'cursor')
   const before = stored?.incarnation === incarnation ? stored : undefined
-  const former = await value(rows, 'formerCursor')
-  const storedSeq = former?.incarnation === incarnation ? former.seq : 0
+  const previous = await getMetadata(tx, 'previousCursor')
+  const storedSeq = previous?.incarnation === incarnation ? previous.seq : 0
   let last = before?.seq ?? 0
   for (const { seq, envelope } of frame.entries) {
     if (seq <= last) continue
     last = Number(seq)
     if (last <= storedSeq) continue
-    const chat = envelope && (await new Arrival(rows, account, envelope, { incarnation, seq: last }, nowMs, unmarked).store())
+    const chat =
+      envelope &&
+      (await new EntryHandler(
+        tx,
+        account,
+        envelope,
+        { incarnation, seq: last },
+        nowMs,
+        staleReadMarks,
+      ).apply())
     if (chat) chats.push(chat)
   }
   for (const range of frame.skipped) last = Math.max(last, Number(range.last))
-  for (const gap of gapsOf(frame, Math.max(before?.seq ?? 0, storedSeq))) {
-    const isLeap = gap.last - gap.first >= LEAP_SEQS_MIN
-    await markContactsStale(rows, isLeap)
-    chats.push(await showGap(rows, isLeap, nowMs))
+  for (const gap of findGaps(frame, Math.max(before?.seq ?? 0, storedSeq))) {
+    const isJump = gap.last - gap.first >= JUMP_SEQS_MIN
+    await markContactsStale(tx, isJump)
+    chats.push(await addGapNotice(tx, isJump, nowMs))
   }
   const cursor = { incarnation, seq: last }
-  await moveCursor(rows, before, cursor)
-  return { cursor, chats, unmarked }
+  await storeCursor(tx, before, cursor)
+  return { cursor, chats, staleReadMarks }
 }
 
-/** Stores the cursor. The server needs the seq before a jump if a restore discards the entries after it. */
-export async function moveCursor(rows: Writer, before: Cursor | undefined, cursor: Cursor): Promise<void> {
-  keep(rows, 'cursor', cursor)
-  if (!before || Math.abs(cursor.seq - before.seq) < LEAP_SEQS_MIN) return
-  keep(rows, 'beforeJumps', [before.seq, ...((await value(rows, 'beforeJumps')) ?? [])].slice(0, JUMPS_MAX))
+/**
+ * Stores the cursor. The server needs the seq before a jump if a restore discards the entries after
+ * it.
+ */
+export async function storeCursor(
+  tx: WriteTransaction,
+  before: Cursor | undefined,
+  cursor: Cursor,
+): Promise<void> {
+  setMetadata(tx, 'cursor', cursor)
+  if (!before || Math.abs(cursor.seq - before.seq) < JUMP_SEQS_MIN) return
+  setMetadata(
+    tx,
+    'seqsBeforeJumps',
+    [before.seq, ...((await getMetadata(tx, 'seqsBeforeJumps')) ?? [])].slice(0, JUMPS_MAX),
+  )
 }
 
-/** Stores what the server knows about this user and another person. */
-export async function keepContact(rows: Writer, { user, sees, asks, isSeen, isAsked, isListed, groups }: Contact): Promise<string> {
-  const { isStale: _, ...person } = (await rows.get('people', user)) ?? { id: user, name: '', atMs: 0 }
-  const wasSeen = person.isSeen !== undefined || groups.includes(PRESENCE_HIDDEN)
-  rows.put('people', { ...person, isContact: person.isContact || isListed || undefined, sees, hasAsked: asks, asks: isAsked, isSeen: isSeen || wasSeen ? isSeen : undefined })
+/** Stores the server's contact entry for another user. */
+export async function storeContact(
+  tx: WriteTransaction,
+  { user, isSubscribed, isPendingOut, isSubscriber, isPendingIn, isListed, groups }: Contact,
+): Promise<string> {
+  const { isStale: _, ...profile } = (await tx.get('profiles', user)) ?? {
+    id: user,
+    name: '',
+    fetchedAtMs: 0,
+  }
+  const wasSubscriber = profile.isSubscriber !== undefined || groups.includes(PRESENCE_HIDDEN)
+  tx.put('profiles', {
+    ...profile,
+    isContact: profile.isContact || isListed || undefined,
+    isSubscribed,
+    isPendingOut,
+    isPendingIn,
+    isSubscriber: isSubscriber || wasSubscriber ? isSubscriber : undefined,
+  })
   return user
 }
 
-/** A permission that a leap has undone counts as never given, not as withdrawn. */
-async function markContactsStale(rows: Writer, isLeap: boolean): Promise<void> {
-  for (const person of await rows.scan('people')) {
-    if (person.sees !== undefined) rows.put('people', { ...person, isStale: true, isSeen: isLeap && person.isSeen ? undefined : person.isSeen })
+/** A presence grant that a jump rolled back counts as never given, not as revoked. */
+async function markContactsStale(tx: WriteTransaction, isJump: boolean): Promise<void> {
+  for (const profile of await tx.scan('profiles')) {
+    if (profile.isSubscribed !== undefined)
+      tx.put('profiles', {
+        ...profile,
+        isStale: true,
+        isSubscriber: isJump && profile.isSubscriber ? undefined : profile.isSubscriber,
+      })
   }
 }
 
-/** One entry on its way into the store. Its methods return the chat that has changed. */
-class Arrival {
-  readonly #isMine: boolean
-  readonly #atMs: number
+/** Applies one queue entry to the store. Methods return the id of the chat that changed. */
+class EntryHandler {
+  readonly #isOwn: boolean
+  readonly #timestampMs: number
 
   constructor(
-    private readonly rows: Writer,
+    private readonly tx: WriteTransaction,
     private readonly account: Account,
     private readonly envelope: Envelope,
-    private readonly at: Cursor,
+    private readonly queuePosition: Cursor,
     private readonly nowMs: number,
-    private readonly unmarked: Set<string>,
+    private readonly staleReadMarks: Set<string>,
   ) {
-    this.#isMine = envelope.from === account.user
-    // The sender chooses the time.
-    this.#atMs = Math.min(Number(envelope.sentAtMs) || nowMs, nowMs)
+    this.#isOwn = envelope.from === account.user
+    // The sender controls the timestamp.
+    this.#timestampMs = Math.min(Number(envelope.sentAtMs) || nowMs, nowMs)
   }
 
-  async store(): Promise<string | undefined> {
+  async apply(): Promise<string | undefined> {
     const { kind, group, to, from, device } = this.envelope
-    // A message to oneself also comes to the device that has sent it.
-    if (this.#isMine && device === this.account.device) return undefined
-    if (kind === Kind.NOTICE) return this.#notice()
+    // A message to oneself is also delivered to the device that sent it.
+    if (this.#isOwn && device === this.account.device) return undefined
+    if (kind === Kind.NOTICE) return this.#handleNotice()
     const chat = group || to || from
-    return chat ? this.#message(chat) : undefined
+    return chat ? this.#handleMessage(chat) : undefined
   }
 
-  async #message(chat: string): Promise<string | undefined> {
-    const { from: by, about: reference } = this.envelope
-    const content = contentOf(this.envelope)
-    const about = reference?.place && { ...reference, place: fromWire(reference.place) }
-    if (!about || ![Relation.REACTION, Relation.EDIT, Relation.DELETION].includes(about.relation)) {
-      return content && this.#append(chat, content, about)
+  async #handleMessage(chat: string): Promise<string | undefined> {
+    const { from: by, relatesTo: reference } = this.envelope
+    const content = decodeContent(this.envelope)
+    const relatesTo = reference?.messageRef && {
+      ...reference,
+      messageRef: fromWire(reference.messageRef),
+    }
+    if (
+      !relatesTo ||
+      ![Relation.REACTION, Relation.EDIT, Relation.DELETION].includes(relatesTo.relation)
+    ) {
+      return content && this.#append(chat, content, relatesTo)
     }
     const text = content && 'text' in content ? content.text : undefined
-    // A later edit or deletion has taken the text of this edit, and follows.
-    if (about.relation === Relation.EDIT && text === undefined) return undefined
-    await refer(this.rows, chat, this.account.user, about, { relation: about.relation, by, text: text ?? '' })
+    // This edit was redacted by a later edit or deletion, which follows in the queue.
+    if (relatesTo.relation === Relation.EDIT && text === undefined) return undefined
+    await handleRevision(this.tx, chat, this.account.user, relatesTo, {
+      relation: relatesTo.relation,
+      by,
+      text: text ?? '',
+    })
     return chat
   }
 
-  async #append(id: string, content: Content, about: About | undefined): Promise<string> {
-    const { rows, envelope, at } = this
-    const chat = await chatOf(rows, id, this.nowMs)
-    const place = envelope.place ? fromWire(envelope.place) : at
-    const origin = { sentAtMs: Number(envelope.sentAtMs), chat: id, author: envelope.from, device: envelope.device, id: envelope.id }
-    const known = await rows.get('origins', KEYS.origins.map((name) => origin[name]))
-    if (known) return this.#move(chat, known.order, content, place)
-    const message: Message = { ...this.#shown(chat, envelope.from, content), isMine: this.#isMine, place, at }
-    rows.put('origins', { ...origin, order: message.order })
-    if (about?.relation === Relation.REPLY) {
-      const earlier = await referred(rows, id, this.account.user, about)
-      // The sender can name anybody as the author.
-      message.reply = { author: earlier?.author ?? about.author, order: earlier?.order }
+  async #append(id: string, content: Content, relatesTo: RelatesTo | undefined): Promise<string> {
+    const { tx, envelope, queuePosition } = this
+    const chat = await getOrCreateChat(tx, id, this.nowMs)
+    const messageRef = envelope.messageRef ? fromWire(envelope.messageRef) : queuePosition
+    const origin = {
+      sentAtMs: Number(envelope.sentAtMs),
+      chat: id,
+      author: envelope.from,
+      device: envelope.device,
+      id: envelope.id,
     }
-    if (this.#isMine) {
-      message.sent = await sentOf(rows, message, place, Status.ACCEPTED)
-      Object.assign(chat, { unread: 0, isAsking: false, hasWritten: true })
-      if (!isGroup(id)) await updatePerson(rows, id, { isContact: true })
+    const duplicate = await tx.get(
+      'dedup',
+      PRIMARY_KEYS.dedup.map((name) => origin[name]),
+    )
+    if (duplicate) return this.#handleDuplicate(chat, duplicate.sortKey, content, messageRef)
+    const message: Message = {
+      ...this.#buildMessage(chat, envelope.from, content),
+      isOwn: this.#isOwn,
+      messageRef,
+      queuePosition,
+    }
+    tx.put('dedup', { ...origin, sortKey: message.sortKey })
+    if (relatesTo?.relation === Relation.REPLY) {
+      const quoted = await findReferenced(tx, id, this.account.user, relatesTo)
+      // The sender can claim any author.
+      message.reply = { author: quoted?.author ?? relatesTo.author, sortKey: quoted?.sortKey }
+    }
+    if (this.#isOwn) {
+      message.status = await resolveStatus(tx, message, messageRef, Status.ACCEPTED)
+      Object.assign(chat, { unread: 0, isMessageRequest: false, hasSentMessage: true })
+      if (!isGroup(id)) await updateProfile(tx, id, { isContact: true })
     } else {
-      if (!isGroup(id) && !chat.lastFrom && !chat.hasWritten && (await this.#isStranger(id))) chat.isAsking = true
+      if (
+        !isGroup(id) &&
+        !chat.lastIncoming &&
+        !chat.hasSentMessage &&
+        (await this.#isStranger(id))
+      )
+        chat.isMessageRequest = true
       requireConsent(chat)
-      if (isService(envelope.from)) await updatePerson(rows, envelope.from, { hasSent: true })
+      if (isServiceAccount(envelope.from))
+        await updateProfile(tx, envelope.from, { hasReceivedMessage: true })
       await this.#expireProfile(envelope.from)
-      chat.unreadBytes = (chat.unread > 0 ? (chat.unreadBytes ?? 0) : 0) + (content.is === 'file' ? content.file.bytes : 0)
+      chat.unreadBytes =
+        (chat.unread > 0 ? (chat.unreadBytes ?? 0) : 0) +
+        (content.type === 'file' ? content.file.sizeBytes : 0)
       chat.unread += 1
-      chat.lastFrom = { order: message.order, at, place: isGroup(id) ? place : undefined }
+      chat.lastIncoming = {
+        sortKey: message.sortKey,
+        queuePosition,
+        messageRef: isGroup(id) ? messageRef : undefined,
+      }
     }
-    await expect(rows, chat, message)
-    show(rows, chat, message)
-    await putPlace(rows, message, place)
+    await maybeAutoDownload(tx, chat, message)
+    appendMessage(tx, chat, message)
+    await indexMessageRef(tx, message, messageRef)
     return id
   }
 
-  /** A message has come a second time, after a restoration. It gets its new place, and references to the old one still find it. */
-  async #move(chat: Chat, order: number, content: Content, place: Cursor): Promise<string> {
-    const { rows, at } = this
-    const stored = await rows.get('messages', [chat.id, order])
-    if (!this.#isMine && chat.lastFrom) {
-      rows.put('chats', { ...chat, lastFrom: { ...chat.lastFrom, at, place: isGroup(chat.id) ? place : undefined }, isReadTo: undefined })
-      this.unmarked.add(chat.id)
+  /**
+   * Handles a message that was redelivered after a restore. It gets its new ref, and references to
+   * the old one still resolve.
+   */
+  async #handleDuplicate(
+    chat: Chat,
+    sortKey: number,
+    content: Content,
+    messageRef: Cursor,
+  ): Promise<string> {
+    const { tx, queuePosition } = this
+    const stored = await tx.get('messages', [chat.id, sortKey])
+    if (!this.#isOwn && chat.lastIncoming) {
+      tx.put('chats', {
+        ...chat,
+        lastIncoming: {
+          ...chat.lastIncoming,
+          queuePosition,
+          messageRef: isGroup(chat.id) ? messageRef : undefined,
+        },
+        readUpTo: undefined,
+      })
+      this.staleReadMarks.add(chat.id)
     }
-    // A message that was removed from this device stays removed.
+    // A message that was deleted locally stays deleted.
     if (stored?.id !== this.envelope.id) return chat.id
-    const message = { ...stored, place, at, content: await renewed(rows, stored, content) }
-    if (this.#isMine && stored.place?.seq !== place.seq) {
-      const sent = stored.sent?.is === 'expired' ? undefined : stored.sent
-      Object.assign(message, { sent: await sentOf(rows, { ...message, sent }, place, Status.ACCEPTED), isInDoubt: undefined })
+    const message = {
+      ...stored,
+      messageRef,
+      at: queuePosition,
+      content: await applyReupload(tx, stored, content),
     }
-    if (message.content !== stored.content) await expect(rows, chat, message)
-    rows.put('messages', message)
-    await putPlace(rows, message, place)
+    if (this.#isOwn && stored.messageRef?.seq !== messageRef.seq) {
+      const status = stored.status?.type === 'expired' ? undefined : stored.status
+      Object.assign(message, {
+        status: await resolveStatus(tx, { ...message, status }, messageRef, Status.ACCEPTED),
+        isStatusUnknown: undefined,
+      })
+    }
+    if (message.content !== stored.content) await maybeAutoDownload(tx, chat, message)
+    tx.put('messages', message)
+    await indexMessageRef(tx, message, messageRef)
     return chat.id
   }
 
-  /** Whether this user has not agreed to hear from a person. A service needs no consent. */
+  /**
+   * Whether the user has not yet agreed to receive messages from `id`. Service accounts need no
+   * consent.
+   */
   async #isStranger(id: string): Promise<boolean> {
-    const person = await this.rows.get('people', id)
-    return !isService(id) && !person?.isContact && !person?.sees && !person?.hasAsked
+    const profile = await this.tx.get('profiles', id)
+    return (
+      !isServiceAccount(id) &&
+      !profile?.isContact &&
+      !profile?.isSubscribed &&
+      !profile?.isPendingOut
+    )
   }
 
   async #expireProfile(id: string): Promise<void> {
-    const person = await this.rows.get('people', id)
-    if (person?.atMs && this.nowMs - person.atMs > AUTHOR_AGE_MAX_MS) this.rows.put('people', { ...person, atMs: 0 })
+    const profile = await this.tx.get('profiles', id)
+    if (profile?.fetchedAtMs && this.nowMs - profile.fetchedAtMs > AUTHOR_PROFILE_AGE_MAX_MS)
+      this.tx.put('profiles', { ...profile, fetchedAtMs: 0 })
   }
 
-  async #notice(): Promise<string | undefined> {
-    const notice = decoded(NoticeSchema, this.envelope.body)?.notice
+  async #handleNotice(): Promise<string | undefined> {
+    const notice = tryDecode(NoticeSchema, this.envelope.body)?.notice
     switch (notice?.case) {
       case 'contactChanged':
-        return notice.value.contact && keepContact(this.rows, notice.value.contact)
+        return notice.value.contact && storeContact(this.tx, notice.value.contact)
       case 'groupChanged':
-        return this.#groupChanged(notice.value)
+        return this.#handleGroupChange(notice.value)
       case 'undelivered':
-        return undelivered(this.rows, notice.value)
+        return handleUndelivered(this.tx, notice.value)
       case 'read':
-        return readElsewhere(this.rows, notice.value)
+        return handleReadOnOtherDevice(this.tx, notice.value)
       case 'deviceAdded':
       case 'deviceRemoved':
-        return this.#accountChanged(notice.case === 'deviceAdded' ? 'device-added' : 'device-removed', notice.value)
+        return this.#handleAccountChange(
+          notice.case === 'deviceAdded' ? 'device-added' : 'device-removed',
+          notice.value,
+        )
       case 'lockChanged':
-        return this.#accountChanged(notice.value.isSet ? 'lock-set' : 'lock-removed', notice.value)
+        return this.#handleAccountChange(
+          notice.value.isSet ? 'lock-set' : 'lock-removed',
+          notice.value,
+        )
       case 'blockChanged':
-        await updatePerson(this.rows, notice.value.user, { isBlocked: notice.value.blocked })
+        await updateProfile(this.tx, notice.value.user, { isBlocked: notice.value.blocked })
         return notice.value.user
       case undefined:
         return undefined
     }
   }
 
-  async #groupChanged(notice: GroupNotice): Promise<string> {
+  async #handleGroupChange(notice: GroupNotice): Promise<string> {
     const { group, by, added, removed, name, onlyAdminsPost } = notice
-    const { rows, account } = this
-    const chat = await chatOf(rows, group, this.nowMs)
-    // The picture is asked for again.
-    if (name) rows.put('people', { ...(await rows.get('people', group)), id: group, name, atMs: 0 })
-    const isInvited = added.includes(account.user) && (chat.last === undefined || chat.hasLeft)
+    const { tx, account } = this
+    const chat = await getOrCreateChat(tx, group, this.nowMs)
+    // Expire the profile so that the avatar is refetched.
+    if (name)
+      tx.put('profiles', { ...(await tx.get('profiles', group)), id: group, name, fetchedAtMs: 0 })
+    const isInvited =
+      added.includes(account.user) && (chat.lastSortKey === undefined || chat.hasLeft)
     if (isInvited && by !== account.user) {
-      if (await this.#isStranger(by)) Object.assign(chat, { isAsking: true, addedBy: by })
-      // A contact has added the user to a group whose request they had declined.
-      else if (chat.hasLeft) Object.assign(chat, { isAsking: false, isArchived: false, addedBy: undefined })
+      if (await this.#isStranger(by)) Object.assign(chat, { isMessageRequest: true, addedBy: by })
+      // A contact added the user to a group whose request they had declined.
+      else if (chat.hasLeft)
+        Object.assign(chat, { isMessageRequest: false, isArchived: false, addedBy: undefined })
     }
     if (!isInvited && by !== account.user) requireConsent(chat)
     chat.hasLeft = removed.includes(account.user) || (chat.hasLeft && !added.includes(account.user))
-    const isSwitched = onlyAdminsPost !== Boolean(chat.onlyAdminsPost)
+    const isPostingChanged = onlyAdminsPost !== Boolean(chat.onlyAdminsPost)
     const change: GroupChange = { by, added, removed, name: changedName(notice) }
-    if (isSwitched) change.onlyAdminsPost = chat.onlyAdminsPost = onlyAdminsPost
-    return show(rows, chat, this.#shown(chat, by, { is: 'change', change }))
+    if (isPostingChanged) change.onlyAdminsPost = chat.onlyAdminsPost = onlyAdminsPost
+    return appendMessage(tx, chat, this.#buildMessage(chat, by, { type: 'group', change }))
   }
 
-  async #accountChanged(is: AccountChange['is'], { device, name }: { device: number; name: string }): Promise<string | undefined> {
-    if (is === 'device-added' && device === this.account.device) return undefined
-    const chat = await chatOf(this.rows, ROOST_CHAT, this.nowMs)
+  async #handleAccountChange(
+    type: AccountChange['type'],
+    { device, name }: { device: number; name: string },
+  ): Promise<string | undefined> {
+    if (type === 'device-added' && device === this.account.device) return undefined
+    const chat = await getOrCreateChat(this.tx, SYSTEM_CHAT, this.nowMs)
     if (device !== this.account.device) chat.unread += 1
-    return show(this.rows, chat, this.#shown(chat, '', { is: 'account', change: { is, device: name } }))
+    return appendMessage(
+      this.tx,
+      chat,
+      this.#buildMessage(chat, '', { type: 'account', change: { type, device: name } }),
+    )
   }
 
-  #shown(chat: Chat, author: string, content: Content): Message {
-    const order = nextOrder(chat, this.nowMs)
-    return { chat: chat.id, order, id: this.envelope.id, author, isMine: false, atMs: this.#atMs, content }
+  #buildMessage(chat: Chat, author: string, content: Content): Message {
+    const sortKey = nextSortKey(chat, this.nowMs)
+    return {
+      chat: chat.id,
+      sortKey,
+      id: this.envelope.id,
+      author,
+      isOwn: false,
+      timestampMs: this.#timestampMs,
+      content,
+    }
   }
 }
 
-/** The server does not know which groups a user has accepted, so a device that has not seen the user join asks again. */
+/**
+ * The server does not track which groups a user has accepted, so a device that did not see the user
+ * join asks again.
+ */
 function requireConsent(chat: Chat): void {
-  if (needsConsent(chat.id) && chat.last === undefined) chat.isAsking ??= true
+  if (needsConsent(chat.id) && chat.lastSortKey === undefined) chat.isMessageRequest ??= true
 }
 
-/** Makes a message the last one of its chat. */
-function show(rows: Writer, chat: Chat, message: Message): string {
-  rows.put('messages', message)
-  // The sender chooses the time, and must not move the chat down the list.
-  const atMs = chat.last === undefined ? message.atMs : Math.max(chat.atMs, message.atMs)
-  rows.put('chats', { ...chat, last: message.order, atMs })
+/** Stores a message as the latest in its chat. */
+function appendMessage(tx: WriteTransaction, chat: Chat, message: Message): string {
+  tx.put('messages', message)
+  // The sender controls the timestamp and must not be able to move the chat down the list.
+  const timestampMs =
+    chat.lastSortKey === undefined
+      ? message.timestampMs
+      : Math.max(chat.timestampMs, message.timestampMs)
+  tx.put('chats', { ...chat, lastSortKey: message.sortKey, timestampMs })
   return chat.id
 }
 
-/** The ranges after the seq `after` that this device should have got. Copies of its own messages are none. */
-function gapsOf({ skipped, own }: Entries, after: number): Entries['skipped'] {
-  return skipped.filter(({ first, last }) => last > after && !own.some((range) => range.first === first))
+/**
+ * Returns the skipped ranges above `after` that this device should have received. Copies of its own
+ * messages do not count.
+ */
+function findGaps({ skipped, own }: Entries, after: number): Entries['skipped'] {
+  return skipped.filter(
+    ({ first, last }) => last > after && !own.some((range) => range.first === first),
+  )
 }
 
-/** Gaps that follow each other are one, until the person has seen it. */
-async function showGap(rows: Writer, isLoss: boolean, nowMs: number): Promise<string> {
-  const chat = await chatOf(rows, ROOST_CHAT, nowMs)
-  const last = await rows.get('messages', [chat.id, chat.last ?? 0])
-  if (chat.unread > 0 && last?.content.is === 'gap' && Boolean(last.content.isLoss) === isLoss) return chat.id
-  const order = nextOrder(chat, nowMs)
-  const gap: Message = { chat: chat.id, order, id: `gap-${order}`, author: '', isMine: false, atMs: nowMs, content: { is: 'gap', isLoss } }
-  return show(rows, { ...chat, unread: chat.unread + 1 }, gap)
+/** Adds a gap notice. Consecutive gaps are merged until the user has seen the notice. */
+async function addGapNotice(
+  tx: WriteTransaction,
+  isRollback: boolean,
+  nowMs: number,
+): Promise<string> {
+  const chat = await getOrCreateChat(tx, SYSTEM_CHAT, nowMs)
+  const last = await tx.get('messages', [chat.id, chat.lastSortKey ?? 0])
+  if (
+    chat.unread > 0 &&
+    last?.content.type === 'gap' &&
+    Boolean(last.content.isRollback) === isRollback
+  )
+    return chat.id
+  const sortKey = nextSortKey(chat, nowMs)
+  const gap: Message = {
+    chat: chat.id,
+    sortKey,
+    id: `gap-${sortKey}`,
+    author: '',
+    isOwn: false,
+    timestampMs: nowMs,
+    content: { type: 'gap', isRollback },
+  }
+  return appendMessage(tx, { ...chat, unread: chat.unread + 1 }, gap)
 }
 
-/** Tells the user that this store has missed what other devices received while it was signed out. */
-export async function showSignIn(rows: Writer, nowMs: number): Promise<void> {
-  const chat = await chatOf(rows, ROOST_CHAT, nowMs)
-  const order = nextOrder(chat, nowMs)
-  const content: Content = { is: 'account', change: { is: 'signed-in-again', device: '' } }
-  show(rows, { ...chat, unread: chat.unread + 1 }, { chat: chat.id, order, id: `sign-in-${order}`, author: '', isMine: false, atMs: nowMs, content })
+/** Notifies the user that this store missed what other devices received while it was signed out. */
+export async function addSignInNotice(tx: WriteTransaction, nowMs: number): Promise<void> {
+  const chat = await getOrCreateChat(tx, SYSTEM_CHAT, nowMs)
+  const sortKey = nextSortKey(chat, nowMs)
+  const content: Content = { type: 'account', change: { type: 'signed-in-again', device: '' } }
+  appendMessage(
+    tx,
+    { ...chat, unread: chat.unread + 1 },
+    {
+      chat: chat.id,
+      sortKey,
+      id: `sign-in-${sortKey}`,
+      author: '',
+      isOwn: false,
+      timestampMs: nowMs,
+      content,
+    },
+  )
 }
 
-async function undelivered(rows: Writer, { group, id, members }: UndeliveredNotice): Promise<string | undefined> {
-  let left = NOTICED_MESSAGES_MAX
-  for await (const message of newest(rows, group)) {
-    if (left-- === 0) break
-    if (!message.isMine || message.id !== id) continue
-    rows.put('messages', { ...message, notDeliveredTo: [...new Set([...(message.notDeliveredTo ?? []), ...members])] })
+async function handleUndelivered(
+  tx: WriteTransaction,
+  { group, id, members }: UndeliveredNotice,
+): Promise<string | undefined> {
+  let remaining = UNDELIVERED_SCAN_MAX
+  for await (const message of newestFirst(tx, group)) {
+    if (remaining-- === 0) break
+    if (!message.isOwn || message.id !== id) continue
+    tx.put('messages', {
+      ...message,
+      notDeliveredTo: [...new Set([...(message.notDeliveredTo ?? []), ...members])],
+    })
     return group
   }
   return undefined
 }
 
-/** Another device has read a chat. Only the messages behind its mark stay unread, and the server needs no mark for the others. */
-async function readElsewhere(rows: Writer, { from, upTo }: ReadNotice): Promise<string | undefined> {
-  const chat = await rows.get('chats', from)
-  if (!chat?.lastFrom || !upTo) return undefined
+/**
+ * Handles a read mark from another device. Only later messages stay unread, and the earlier ones
+ * need no further mark.
+ */
+async function handleReadOnOtherDevice(
+  tx: WriteTransaction,
+  { from, upTo }: ReadNotice,
+): Promise<string | undefined> {
+  const chat = await tx.get('chats', from)
+  if (!chat?.lastIncoming || !upTo) return undefined
   const mark = fromWire(upTo)
   let unread = 0
-  for await (const { at, isMine } of newest(rows, from)) {
-    if (unread === chat.unread || (at && covers(mark, at))) break
-    if (at && !isMine) unread += 1
+  for await (const { queuePosition, isOwn } of newestFirst(tx, from)) {
+    if (unread === chat.unread || (queuePosition && covers(mark, queuePosition))) break
+    if (queuePosition && !isOwn) unread += 1
   }
   // Another device marks a group as read only after the user has accepted it.
-  if (isGroup(from)) chat.isAsking &&= false
-  rows.put('chats', { ...chat, unread, isReadTo: covers(mark, chat.lastFrom.at) ? chat.lastFrom.order : chat.isReadTo })
+  if (isGroup(from)) chat.isMessageRequest &&= false
+  tx.put('chats', {
+    ...chat,
+    unread,
+    readUpTo: covers(mark, chat.lastIncoming.queuePosition)
+      ? chat.lastIncoming.sortKey
+      : chat.readUpTo,
+  })
   return from
 }
 
 function changedName(notice: GroupNotice): string | undefined {
   const isOnlyName = notice.added.length + notice.removed.length + notice.roles.length === 0
-  return isOnlyName && !notice.hasNewPicture ? notice.name : undefined
+  return isOnlyName && !notice.hasNewAvatar ? notice.name : undefined
 }

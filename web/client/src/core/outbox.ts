@@ -1,45 +1,62 @@
-/** What this device writes, as rows. A message is stored before it is sent, and keeps its id for ever. */
+/** The outbox. A message is stored before it is sent, and its id never changes. */
 
-import { Code, Relation, type SendAnswer, Status } from '../gen/roost/v1/messaging_pb.js'
-import { bodyOf } from './body.js'
-import { apply, chatOf, nextOrder, putPlace, remove } from './chats.js'
-import { fromWire, type Outgoing } from './session.js'
-import { type About, type Account, type Content, isGroup, type Message, type Queued, ROOST_CHAT, updatePerson, value, type Writer } from './store.js'
-import { advance, question, sentOf } from './ticks.js'
+import { Code, Relation, type SendResponse, Status } from '../gen/roost/v1/messaging_pb.js'
+import { encodeBody } from './body.js'
+import {
+  applyRevision,
+  deleteMessage,
+  getOrCreateChat,
+  indexMessageRef,
+  nextSortKey,
+} from './messages.js'
+import { advanceStatus, enqueueStatusQuery, resolveStatus } from './receipts.js'
+import { fromWire, type OutgoingMessage } from './session.js'
+import {
+  type Account,
+  type Content,
+  getMetadata,
+  isGroup,
+  type Message,
+  type OutboxRow,
+  type RelatesTo,
+  SYSTEM_CHAT,
+  updateProfile,
+  type WriteTransaction,
+} from './store.js'
 
-/** What a person does in a chat. */
+/** An outgoing text, reaction, edit or deletion. An empty `emoji` removes the reaction. */
 export type Draft =
-  | { is: 'text'; text: string; replyTo?: Message }
-  | { is: 'reaction'; emoji: string; to: Message }
-  | { is: 'edit'; text: string; of: Message }
-  | { is: 'deletion'; of: Message }
+  | { type: 'text'; text: string; replyTo?: Message }
+  | { type: 'reaction'; emoji: string; target: Message }
+  | { type: 'edit'; text: string; target: Message }
+  | { type: 'deletion'; target: Message }
 
-/** A message cannot be referred to before the server has accepted it. */
-export class NotSentYet extends Error {
-  override name = 'NotSentYet'
+/** Thrown when a draft refers to a message that the server has not accepted yet. */
+export class NotSentYetError extends Error {
+  override name = 'NotSentYetError'
   constructor() {
-    super('the message is not sent yet')
+    super('the referenced message has not been sent yet')
   }
 }
 
-/** The account no longer has this device, so a message could never be sent. Sign in again first. */
-export class SignedOut extends Error {
-  override name = 'SignedOut'
+/** Thrown when sending from a device that was removed from its account. Sign in again first. */
+export class SignedOutError extends Error {
+  override name = 'SignedOutError'
   constructor() {
     super('this device was removed from its account')
   }
 }
 
-/** A file for a chat, in memory. WebKit cannot store a `Blob` in private mode. */
+/** A file to send, held in memory because WebKit cannot store a `Blob` in private mode. */
 export interface FileDraft {
-  is: 'file'
+  type: 'file'
   bytes: Uint8Array
-  /** The media type. */
-  type: string
+  /** MIME type, such as `image/jpeg`. */
+  mimeType: string
   name: string
-  /** A small JPEG picture, which others see at once. */
-  preview?: Uint8Array
-  /** The size of a picture in pixels. */
+  /** A small JPEG that recipients see before the download. */
+  thumbnail?: Uint8Array
+  /** Image dimensions in pixels. */
   width?: number
   height?: number
   text?: string
@@ -48,121 +65,248 @@ export interface FileDraft {
 
 const RELATIONS = { reaction: Relation.REACTION, edit: Relation.EDIT, deletion: Relation.DELETION }
 
-/** Stores what a person has written. A file's message is sent after the upload. `id` must be new. */
-export async function write(rows: Writer, account: Account, to: string, draft: Draft | FileDraft, id: string, nowMs: number): Promise<void> {
-  if (to === ROOST_CHAT) throw new Error('nothing can be sent to ROOST_CHAT')
-  if (await value(rows, 'isRemoved')) throw new SignedOut()
-  const chat = await chatOf(rows, to, nowMs)
-  const order = nextOrder(chat, nowMs)
-  if (draft.is !== 'text' && draft.is !== 'file') {
-    rows.put('chats', { ...chat, lastRevision: order })
-    return revise(rows, account, { order, id, to }, draft)
+/**
+ * Stores a draft for sending. A file message enters the outbox after its upload. `id` must be
+ * unique.
+ */
+export async function enqueueMessage(
+  tx: WriteTransaction,
+  account: Account,
+  to: string,
+  draft: Draft | FileDraft,
+  id: string,
+  nowMs: number,
+): Promise<void> {
+  if (to === SYSTEM_CHAT) throw new Error('SYSTEM_CHAT is read-only')
+  if (await getMetadata(tx, 'isRemoved')) throw new SignedOutError()
+  const chat = await getOrCreateChat(tx, to, nowMs)
+  const sortKey = nextSortKey(chat, nowMs)
+  if (draft.type !== 'text' && draft.type !== 'file') {
+    tx.put('chats', { ...chat, lastRevisionKey: sortKey })
+    return enqueueRevision(tx, account, { sortKey, id, to }, draft)
   }
-  const about = draft.replyTo && aboutOf(Relation.REPLY, draft.replyTo)
-  const content = contentFor(account, draft)
-  const message: Message = { chat: to, order, id, author: account.user, isMine: true, atMs: nowMs, content, sent: { is: 'queued' } }
-  if (draft.replyTo) message.reply = { author: draft.replyTo.author, order: draft.replyTo.order }
-  if (!chat.hasWritten && !isGroup(to)) await updatePerson(rows, to, { isContact: true })
-  rows.put('messages', message)
-  rows.put('chats', { ...chat, last: order, atMs: nowMs, unread: 0, isAsking: false, hasWritten: true, draft: undefined })
-  if (draft.is === 'text') return rows.put('outbox', { order, id, to, about, ...bodyOf(content) })
-  rows.put('files', { chat: to, order, bytes: draft.bytes })
-  rows.put('transfers', { chat: to, order, is: 'upload', owner: account.user, about })
-}
-
-/** Replaces a refused, expired or unknown message by a new one. It is one transaction, so a second call sends nothing. */
-export async function writeAgain(rows: Writer, account: Account, chat: string, order: number, id: string, nowMs: number): Promise<void> {
-  const { content, sent, reply } = (await rows.get('messages', [chat, order])) ?? {}
-  if (sent?.is !== 'refused' && sent?.is !== 'expired' && sent?.is !== 'unknown') return
-  const file = await rows.get('files', [chat, order])
-  const replyTo = reply?.order === undefined ? undefined : await rows.get('messages', [chat, reply.order])
-  if (content?.is === 'text') await write(rows, account, chat, { ...content, replyTo }, id, nowMs)
-  else if (content?.is === 'file' && file) await write(rows, account, chat, { ...content.file, ...content, bytes: file.bytes, replyTo }, id, nowMs)
-  else return
-  await remove(rows, chat, order)
-}
-
-/** Stores the sending times of messages. Returns those that the user has not deleted meanwhile. */
-export async function stamp(rows: Writer, messages: Outgoing[]): Promise<Outgoing[]> {
-  const kept: Outgoing[] = []
-  for (const message of messages) {
-    const queued = await rows.get('outbox', [message.to, message.order])
-    if (queued?.id !== message.id) continue
-    rows.put('outbox', { ...queued, sentAtMs: message.sentAtMs })
-    kept.push(message)
+  const relatesTo = draft.replyTo && referenceTo(Relation.REPLY, draft.replyTo)
+  const content = draftToContent(account, draft)
+  const message: Message = {
+    chat: to,
+    sortKey,
+    id,
+    author: account.user,
+    isOwn: true,
+    timestampMs: nowMs,
+    content,
+    status: { type: 'queued' },
   }
-  return kept
-}
-
-/** Stores the server's final answer to a message, or to a question about it. `atMs` is the server's time. */
-export async function answered(rows: Writer, { to, order, id }: Pick<Outgoing, 'to' | 'order' | 'id'>, answer: SendAnswer, atMs: number): Promise<void> {
-  const queued = await rows.get('outbox', [to, order])
-  if (queued?.id !== id) return
-  rows.delete('outbox', [to, order])
-  if (answer.status === Status.REFUSED) return refused(rows, queued, answer.error?.code ?? Code.INTERNAL)
-  const place = answer.place ? fromWire(answer.place) : queued.statusOf
-  const lastRemoval = place && isGroup(to) ? { ...place, seq: Number(answer.lastRemovalSeq) } : undefined
-  if (!queued.statusOf) rows.put('acceptances', { atMs, to, order, id, sentAtMs: queued.sentAtMs, about: queued.about, lastRemoval })
-  const message = await rows.get('messages', [to, order])
-  if (!message || !place) return
-  const sent = await sentOf(rows, message, place, answer.status)
-  rows.put('messages', { ...message, place, sent, sentAtMs: queued.sentAtMs, isInDoubt: undefined })
-  await putPlace(rows, message, place)
+  if (draft.replyTo)
+    message.reply = { author: draft.replyTo.author, sortKey: draft.replyTo.sortKey }
+  if (!chat.hasSentMessage && !isGroup(to)) await updateProfile(tx, to, { isContact: true })
+  tx.put('messages', message)
+  tx.put('chats', {
+    ...chat,
+    lastSortKey: sortKey,
+    timestampMs: nowMs,
+    unread: 0,
+    isMessageRequest: false,
+    hasSentMessage: true,
+    draft: undefined,
+  })
+  if (draft.type === 'text')
+    return tx.put('outbox', { sortKey, id, to, relatesTo, ...encodeBody(content) })
+  tx.put('files', { chat: to, sortKey, bytes: draft.bytes })
+  tx.put('transfers', { chat: to, sortKey, type: 'upload', owner: account.user, relatesTo })
 }
 
 /**
- * Gives up the messages that a removed device has sent without an answer. The server knows ids by device, so a new one could double
- * them. The next device may get copies of all that the removed one has sent, and recognizes them by their origins.
+ * Replaces a rejected, expired or unknown-status message with a new one. This is atomic, so a
+ * second call sends nothing.
  */
-export async function giveUpSent(rows: Writer, { user: author, device }: Account): Promise<void> {
-  const [accepted, unanswered] = [await rows.scan('acceptances'), await rows.scan('outbox')]
-  for (const { to: chat, order, id, sentAtMs } of [...accepted, ...unanswered]) {
-    if (sentAtMs) rows.put('origins', { sentAtMs, chat, author, device, id, order })
+export async function enqueueResend(
+  tx: WriteTransaction,
+  account: Account,
+  chat: string,
+  sortKey: number,
+  id: string,
+  nowMs: number,
+): Promise<void> {
+  const { content, status, reply } = (await tx.get('messages', [chat, sortKey])) ?? {}
+  if (status?.type !== 'rejected' && status?.type !== 'expired' && status?.type !== 'unknown')
+    return
+  const file = await tx.get('files', [chat, sortKey])
+  const replyTo =
+    reply?.sortKey === undefined ? undefined : await tx.get('messages', [chat, reply.sortKey])
+  if (content?.type === 'text')
+    await enqueueMessage(tx, account, chat, { ...content, replyTo }, id, nowMs)
+  else if (content?.type === 'file' && file)
+    await enqueueMessage(
+      tx,
+      account,
+      chat,
+      { ...content.file, ...content, bytes: file.bytes, replyTo },
+      id,
+      nowMs,
+    )
+  else return
+  await deleteMessage(tx, chat, sortKey)
+}
+
+/**
+ * Stores the send times of messages. Returns those that the user has not deleted in the meantime.
+ */
+export async function storeSendTimes(
+  tx: WriteTransaction,
+  messages: OutgoingMessage[],
+): Promise<OutgoingMessage[]> {
+  const remaining: OutgoingMessage[] = []
+  for (const message of messages) {
+    const queued = await tx.get('outbox', [message.to, message.sortKey])
+    if (queued?.id !== message.id) continue
+    tx.put('outbox', { ...queued, sentAtMs: message.sentAtMs })
+    remaining.push(message)
   }
-  for (const { atMs, to, order } of accepted) rows.delete('acceptances', [atMs, to, order])
-  for (const queued of unanswered.filter(({ sentAtMs }) => sentAtMs)) {
-    rows.delete('outbox', [queued.to, queued.order])
-    const message = await rows.get('messages', [queued.to, queued.order])
-    if (message?.sent?.is === 'queued') rows.put('messages', { ...message, sent: { is: 'unknown' } })
-    else await refused(rows, queued, Code.ID_TOO_OLD)
+  return remaining
+}
+
+/**
+ * Stores the server's final response to a message or status query. `acceptedAtMs` is server time.
+ */
+export async function applySendResponse(
+  tx: WriteTransaction,
+  { to, sortKey, id }: Pick<OutgoingMessage, 'to' | 'sortKey' | 'id'>,
+  response: SendResponse,
+  acceptedAtMs: number,
+): Promise<void> {
+  const queued = await tx.get('outbox', [to, sortKey])
+  if (queued?.id !== id) return
+  tx.delete('outbox', [to, sortKey])
+  if (response.status === Status.REJECTED)
+    return handleRejection(tx, queued, response.error?.code ?? Code.INTERNAL)
+  const messageRef = response.messageRef ? fromWire(response.messageRef) : queued.statusOf
+  const lastRemoval =
+    messageRef && isGroup(to) ? { ...messageRef, seq: Number(response.lastRemovalSeq) } : undefined
+  if (!queued.statusOf)
+    tx.put('accepted', {
+      acceptedAtMs,
+      to,
+      sortKey,
+      id,
+      sentAtMs: queued.sentAtMs,
+      relatesTo: queued.relatesTo,
+      lastRemoval,
+    })
+  const message = await tx.get('messages', [to, sortKey])
+  if (!message || !messageRef) return
+  const status = await resolveStatus(tx, message, messageRef, response.status)
+  tx.put('messages', {
+    ...message,
+    messageRef,
+    status,
+    sentAtMs: queued.sentAtMs,
+    isStatusUnknown: undefined,
+  })
+  await indexMessageRef(tx, message, messageRef)
+}
+
+/**
+ * Abandons the messages that a removed device sent without getting a response. The server
+ * deduplicates per device, so resending them from a new device could create duplicates. The next
+ * device may receive copies of everything the removed one sent, and recognizes them by their dedup
+ * entries.
+ */
+export async function abandonInFlight(
+  tx: WriteTransaction,
+  { user: author, device }: Account,
+): Promise<void> {
+  const [accepted, pending] = [await tx.scan('accepted'), await tx.scan('outbox')]
+  for (const { to: chat, sortKey, id, sentAtMs } of [...accepted, ...pending]) {
+    if (sentAtMs) tx.put('dedup', { sentAtMs, chat, author, device, id, sortKey })
+  }
+  for (const { acceptedAtMs, to, sortKey } of accepted)
+    tx.delete('accepted', [acceptedAtMs, to, sortKey])
+  for (const queued of pending.filter(({ sentAtMs }) => sentAtMs)) {
+    tx.delete('outbox', [queued.to, queued.sortKey])
+    const message = await tx.get('messages', [queued.to, queued.sortKey])
+    if (message?.status?.type === 'queued')
+      tx.put('messages', { ...message, status: { type: 'unknown' } })
+    else await handleRejection(tx, queued, Code.ID_TOO_OLD)
   }
 }
 
-/** Stores a reaction, an edit or a deletion, and shows it at once. */
-async function revise(rows: Writer, { user }: Account, key: Pick<Queued, 'order' | 'id' | 'to'>, draft: Exclude<Draft, { is: 'text' }>): Promise<void> {
-  const target = draft.is === 'reaction' ? draft.to : draft.of
-  const text = draft.is === 'reaction' ? draft.emoji : draft.is === 'edit' ? draft.text : ''
-  const before = await rows.get('messages', [key.to, target.order])
-  const about = aboutOf(RELATIONS[draft.is], before ?? target)
-  await apply(rows, key.to, target.order, { relation: about.relation, by: user, text })
-  rows.put('outbox', { ...key, about, before, ...bodyOf({ is: 'text', text }) })
+/** Queues a reaction, edit or deletion and applies it optimistically. */
+async function enqueueRevision(
+  tx: WriteTransaction,
+  { user }: Account,
+  key: Pick<OutboxRow, 'sortKey' | 'id' | 'to'>,
+  draft: Exclude<Draft, { type: 'text' }>,
+): Promise<void> {
+  const target = draft.type === 'reaction' ? draft.target : draft.target
+  const text = draft.type === 'reaction' ? draft.emoji : draft.type === 'edit' ? draft.text : ''
+  const original = await tx.get('messages', [key.to, target.sortKey])
+  const relatesTo = referenceTo(RELATIONS[draft.type], original ?? target)
+  await applyRevision(tx, key.to, target.sortKey, { relation: relatesTo.relation, by: user, text })
+  tx.put('outbox', { ...key, relatesTo, original, ...encodeBody({ type: 'text', text }) })
 }
 
-/** A message keeps its tick if only a question about it is refused. */
-async function refused(rows: Writer, { to, order, statusOf, isRepeated, about, before }: Queued, code: Code): Promise<void> {
-  const message = await rows.get('messages', [to, before?.order ?? order])
+/** Handles a rejection. A message keeps its status if only a status query was rejected. */
+async function handleRejection(
+  tx: WriteTransaction,
+  { to, sortKey, statusOf, isResend, relatesTo, original }: OutboxRow,
+  code: Code,
+): Promise<void> {
+  const message = await tx.get('messages', [to, original?.sortKey ?? sortKey])
   if (!message || statusOf) return
-  // The backup may have a message whose id is too old. Any other refusal means that the server has lost the message.
-  if (isRepeated) return code === Code.ID_TOO_OLD ? question(rows, message) : advance(rows, message, 'expired')
-  if (!before) return rows.put('messages', { ...message, sent: { is: 'refused', code } })
-  if (about?.relation === Relation.REACTION) {
-    const by = (await value(rows, 'account'))?.user ?? ''
-    return apply(rows, to, before.order, { relation: about.relation, by, text: before.reactions?.[by] ?? '' })
+  // If the id is too old, the backup may still have the message. Any other rejection means that the
+  // server lost it.
+  if (isResend)
+    return code === Code.ID_TOO_OLD
+      ? enqueueStatusQuery(tx, message)
+      : advanceStatus(tx, message, 'expired')
+  if (!original) return tx.put('messages', { ...message, status: { type: 'rejected', code } })
+  if (relatesTo?.relation === Relation.REACTION) {
+    const by = (await getMetadata(tx, 'account'))?.user ?? ''
+    return applyRevision(tx, to, original.sortKey, {
+      relation: relatesTo.relation,
+      by,
+      text: original.reactions?.[by] ?? '',
+    })
   }
-  const { content, isEdited, reply, reactions } = before
-  if (about?.relation === Relation.EDIT && message.content.is === 'deleted') return
-  // A deletion has deleted the file here.
-  if (content.is === 'file') content.file.isHere = (await rows.get('files', [to, before.order])) !== undefined
-  rows.put('messages', { ...message, content, isEdited, reply, reactions: message.reactions ?? reactions })
+  const { content, isEdited, reply, reactions } = original
+  if (relatesTo?.relation === Relation.EDIT && message.content.type === 'deleted') return
+  // The optimistic deletion removed the local file.
+  if (content.type === 'file')
+    content.file.isDownloaded = (await tx.get('files', [to, original.sortKey])) !== undefined
+  tx.put('messages', {
+    ...message,
+    content,
+    isEdited,
+    reply,
+    reactions: message.reactions ?? reactions,
+  })
 }
 
-function contentFor({ user }: Account, draft: Extract<Draft, { is: 'text' }> | FileDraft): Content {
-  if (draft.is === 'text') return { is: 'text', text: draft.text }
-  const { bytes, type, name, preview, width, height, text = '' } = draft
-  return { is: 'file', text, file: { owner: user, id: '', name, type, bytes: bytes.length, preview, width, height, isHere: true } }
+function draftToContent(
+  { user }: Account,
+  draft: Extract<Draft, { type: 'text' }> | FileDraft,
+): Content {
+  if (draft.type === 'text') return { type: 'text', text: draft.text }
+  const { bytes, mimeType, name, thumbnail, width, height, text = '' } = draft
+  return {
+    type: 'file',
+    text,
+    file: {
+      owner: user,
+      id: '',
+      name,
+      mimeType,
+      sizeBytes: bytes.length,
+      thumbnail,
+      width,
+      height,
+      isDownloaded: true,
+    },
+  }
 }
 
-function aboutOf(relation: Relation, { author, place }: Message): About {
-  if (!place) throw new NotSentYet()
-  return { relation, author, place }
+function referenceTo(relation: Relation, { author, messageRef }: Message): RelatesTo {
+  if (!messageRef) throw new NotSentYetError()
+  return { relation, author, messageRef }
 }

@@ -1,295 +1,351 @@
 /**
- * What a device keeps: its account, its chats, and the messages that are not sent yet.
+ * Schema and interface of the local store, which holds the account, chats and outbox.
  *
- * A write is one transaction. When its promise resolves, the change is on the disk; when it rejects, nothing has changed. The
- * work of a transaction may wait for its own reads only, because a browser ends a transaction that is idle.
+ * Each write is one transaction: if its promise resolves, the change is on disk; if it rejects,
+ * nothing changed. A transaction callback may await only its own reads, because browsers
+ * auto-commit idle transactions.
  */
 
 import type { Relation } from '../gen/roost/v1/messaging_pb.js'
-import type { Cursor, Outgoing } from './session.js'
+import type { Cursor, OutgoingMessage } from './session.js'
 
-/** Everything about a person or a group that one writes with. */
+/** Local state of a conversation with a user or group. */
 export interface Chat {
-  /** The user or group. */
+  /** The user or group id. */
   id: string
-  /** Sorts the chats: when the last message came or was written. */
-  atMs: number
-  /** The order of the last message that people see. */
-  last?: number
+  /** Time of the last message, in milliseconds since the Unix epoch. Used to sort chats. */
+  timestampMs: number
+  /** Sort key of the last displayed message. */
+  lastSortKey?: number
+  /** Number of unread messages. */
   unread: number
-  /** The last message of others, and up to where the server knows that it was read. */
-  lastFrom?: Read
-  isReadTo?: number
+  /** Position of the last incoming message. */
+  lastIncoming?: ReadPosition
+  /** Sort key up to which the server has confirmed the read mark. */
+  readUpTo?: number
   draft?: string
   isPinned?: boolean
   isMuted?: boolean
   isArchived?: boolean
-  /** `Roost.answer` has answered the messages up to here. */
-  answeredTo?: number
-  /** The order of this device's last reaction, edit or deletion. They are no messages of the chat. */
-  lastRevision?: number
-  /** The stranger who has added this user to the group. */
+  /** Sort key of the last message that `Roost.onMessage` has handled. */
+  handledUpTo?: number
+  /**
+   * Sort key of this device's last reaction, edit or deletion. Those are not stored as messages.
+   */
+  lastRevisionKey?: number
+  /** The stranger who added this user to the group. */
   addedBy?: string
-  /** Only the administrators of this group may post. */
+  /** Whether only admins may post in this group. */
   onlyAdminsPost?: boolean
-  /** Bytes of the files among the unread messages. */
+  /** Total size of the files in unread messages, in bytes. */
   unreadBytes?: number
-  /** This user has written something here. */
-  hasWritten?: boolean
-  /** A stranger has written, or has added this user to the group, and is not accepted yet. */
-  isAsking?: boolean
-  /** This device no longer belongs to the group. */
+  /** Whether this user has sent a message in this chat. */
+  hasSentMessage?: boolean
+  /**
+   * Whether this is a pending message request: a stranger sent a message or added this user to the
+   * group.
+   */
+  isMessageRequest?: boolean
+  /** Whether the user is no longer a member of the group. */
   hasLeft?: boolean
 }
 
-/** What a read mark needs. */
-export interface Read {
-  order: number
-  at: Cursor
-  /** In a group, the message's place there. */
-  place?: Cursor
+/** The position that a read mark refers to. */
+export interface ReadPosition {
+  sortKey: number
+  queuePosition: Cursor
+  /** For a group message, its ref within the group. */
+  messageRef?: Cursor
 }
 
-/** What a receipt can say. */
-export type Tick = 'delivered' | 'read' | 'expired'
+/** A status that a receipt can report. */
+export type ReceiptType = 'delivered' | 'read' | 'expired'
 
-/** Where a message of mine is on its way. */
-export type Sent =
-  | { is: 'queued' | 'accepted' | Tick }
-  /** A device that was removed since may have sent it. It is never sent again automatically. */
-  | { is: 'unknown' }
-  /** `code` is a `Code` of the protocol. */
-  | { is: 'refused'; code: number }
-
-export type Content =
-  | { is: 'text'; text: string }
-  | { is: 'file'; file: FileInfo; text: string }
-  | { is: 'deleted'; isByMe?: boolean }
-  /** The text was changed before this device got the message. The new one follows. */
-  | { is: 'withdrawn' }
-  /** A kind of message that only a newer client can show. */
-  | { is: 'unknown' }
-  /** News about a group. */
-  | { is: 'change'; change: GroupChange }
+/**
+ * Delivery status of an outgoing message: `queued` (stored locally), `accepted` (on the disks of a
+ * majority of replicas), then `delivered` and `read`, or `expired`.
+ */
+export type DeliveryStatus =
+  | { type: 'queued' | 'accepted' | ReceiptType }
   /**
-   * Messages that this device will never get: they have expired, or were removed from a full queue. With `isLoss` the server has gone
-   * back to an older state, and it is not known whether messages are missing. Only in `ROOST_CHAT`.
+   * A device that has since been removed may have sent the message. It is never resent
+   * automatically.
    */
-  | { is: 'gap'; isLoss?: boolean }
-  /** News about this user's account. Only in `ROOST_CHAT`. */
-  | { is: 'account'; change: AccountChange }
+  | { type: 'unknown' }
+  /** `code` is a protocol `Code`. */
+  | { type: 'rejected'; code: number }
 
+/** The displayable content of a message. */
+export type Content =
+  | { type: 'text'; text: string }
+  | { type: 'file'; file: FileInfo; text: string }
+  | { type: 'deleted'; isBySelf?: boolean }
+  /** The message was edited or deleted before this device received it. The revision follows. */
+  | { type: 'redacted' }
+  /** A message kind that only a newer client can display. */
+  | { type: 'unknown' }
+  /** A change to a group. */
+  | { type: 'group'; change: GroupChange }
+  /**
+   * Messages that this device will never receive, because they expired or were evicted from a full
+   * queue. With `isRollback`, the server went back to an older state and it is unknown whether
+   * messages are missing. Only in `SYSTEM_CHAT`.
+   */
+  | { type: 'gap'; isRollback?: boolean }
+  /** A change to this user's account. Only in `SYSTEM_CHAT`. */
+  | { type: 'account'; change: AccountChange }
+
+/** A security-relevant change to the user's account. */
 export interface AccountChange {
-  is: 'device-added' | 'device-removed' | 'lock-set' | 'lock-removed' | 'signed-in-again'
-  /** The name of the device that was added or removed, or has changed the lock. Empty for an administrator. */
+  type: 'device-added' | 'device-removed' | 'lock-set' | 'lock-removed' | 'signed-in-again'
+  /**
+   * Name of the device that was added or removed, or that changed the lock. Empty if an
+   * administrator made the change.
+   */
   device: string
 }
 
+/** Metadata of a message's file. */
 export interface FileInfo {
+  /** Id of the user who uploaded the file. */
   owner: string
-  /** Empty until the file is on the server. */
+  /** Empty until the upload is complete. */
   id: string
   name: string
-  /** The media type. */
-  type: string
-  bytes: number
+  /** MIME type, such as `image/jpeg`. */
+  mimeType: string
+  sizeBytes: number
   /** SHA-256 of the content. */
   digest?: Uint8Array
-  /** A small JPEG picture. */
-  preview?: Uint8Array
-  /** The size of a picture in pixels. Both are set, or neither. */
+  /** A small JPEG. */
+  thumbnail?: Uint8Array
+  /** Image dimensions in pixels. Either both or neither are set. */
   width?: number
   height?: number
-  /** This device has the content. */
-  isHere?: boolean
-  /** The server does not have it any more. */
-  isGone?: boolean
+  /** Whether the content is on this device. */
+  isDownloaded?: boolean
+  /** Whether the server no longer has the file. */
+  isExpired?: boolean
 }
 
 /** The content of a message's file. */
 export interface FileContent {
   chat: string
-  order: number
+  sortKey: number
   bytes: Uint8Array
 }
 
-/** What is still to do with the file of a message. */
+/** A pending operation on a message's file. */
 export interface Transfer {
   chat: string
-  order: number
-  /** `release`: this device does not need the file any more. `forget`: it was not sent. */
-  is: 'upload' | 'load' | 'release' | 'forget'
+  sortKey: number
+  /** `release`: this device no longer needs the file. `cancel`: its message was never sent. */
+  type: 'upload' | 'download' | 'release' | 'cancel'
   owner: string
-  /** Missing until the upload has begun. */
+  /** Unset until the upload has started. */
   id?: string
   /** The message that the file replies to. */
-  about?: About
+  relatesTo?: RelatesTo
 }
 
+/** A change to a group's name, members or settings. */
 export interface GroupChange {
+  /** Id of the user who made the change. */
   by: string
   name?: string
-  /** Set if the change allows only administrators to post, or everybody again. */
+  /** Set if the change restricts posting to admins or lifts that restriction. */
   onlyAdminsPost?: boolean
   added: string[]
   removed: string[]
 }
 
+/** A stored message or system event. */
 export interface Message {
+  /** Id of the user or group. */
   chat: string
-  /** Sorts the messages of a chat. It never changes. */
-  order: number
+  /** Orders the messages within a chat. Never changes. */
+  sortKey: number
   id: string
+  /** Id of the sender. Empty in `SYSTEM_CHAT`. */
   author: string
-  isMine: boolean
-  /** When it was written. */
-  atMs: number
-  /** When a message of mine was first sent, by the server's clock. */
+  /** Whether this user sent the message, from any device. */
+  isOwn: boolean
+  /** When the message was written, in milliseconds since the Unix epoch. */
+  timestampMs: number
+  /**
+   * For an outgoing message, the time of the first send attempt on the server's clock, in
+   * milliseconds since the Unix epoch.
+   */
   sentAtMs?: number
   content: Content
-  /** In the queue of its recipient, or in the group. */
-  place?: Cursor
-  /** In this user's queue. Missing for what this device has written, and for notices. */
-  at?: Cursor
-  /** Only for messages of mine. */
-  sent?: Sent
-  /** Receipts were missed, so this message of mine may have expired. No watermark counts for it. */
-  isInDoubt?: boolean
-  /** Members of the group that do not get this message of mine, because their queues are full. */
+  /** Position in the recipient's queue or in the group. Replies and revisions refer to it. */
+  messageRef?: Cursor
+  /** Position in this user's queue. Unset for notices and for messages sent by this device. */
+  queuePosition?: Cursor
+  /** Set only for outgoing messages. */
+  status?: DeliveryStatus
+  /**
+   * Receipts were missed, so this outgoing message may have expired. Watermarks do not apply to it.
+   */
+  isStatusUnknown?: boolean
+  /** Group members who did not get this outgoing message because their queues were full. */
   notDeliveredTo?: string[]
   isEdited?: boolean
-  /** The message that this one replies to. Its content is not copied, so that a deletion removes it here, too. */
-  reply?: { author: string; order?: number }
-  /** The emoji of each person. */
+  /** The quoted message. Its content is not copied, so deleting it also removes the quote. */
+  reply?: { author: string; sortKey?: number }
+  /** Emoji by user id. */
   reactions?: Record<string, string>
 }
 
-/** Finds a message by its place. */
-export interface Place {
+/** Index from message ref to message. */
+export interface MessageRefRow {
   chat: string
-  /** 1 for places in the queue of the other person, 0 for places in my own queue and in groups. */
+  /** 1 for refs in the peer's queue; 0 for refs in this user's queue and in groups. */
   side: 0 | 1
   incarnation: number
   seq: number
-  order?: number
-  /** What came before the answer to the message. */
-  early?: Revision[]
+  sortKey?: number
+  /** Revisions that arrived before the message's send response. */
+  pendingRevisions?: Revision[]
 }
 
-/** Names an earlier message. */
-export interface About {
+/** A reference to an earlier message. */
+export interface RelatesTo {
   relation: Relation
   author: string
-  place: Cursor
+  messageRef: Cursor
 }
 
-/** A reaction, an edit or a deletion. */
+/** A reaction, edit or deletion. */
 export interface Revision {
   relation: Relation
   by: string
   text: string
 }
 
-/** A receipt for this user's messages from `first` to `last` in the queue of a chat. A watermark begins at 0. */
-export interface Mark {
+/**
+ * A receipt for this user's messages with seqs `first` to `last` in a chat's queue. A watermark has
+ * `first` 0.
+ */
+export interface ReceiptRange {
   chat: string
   incarnation: number
-  tick: Tick
+  receiptType: ReceiptType
   first: number
   last: number
 }
 
-/** A message that the server has not answered yet. */
-export interface Queued extends Omit<Outgoing, 'about'> {
-  about?: About
-  /** The message as it was before this reaction, edit or deletion, in case that it is refused. */
-  before?: Message
+/** A message that has no response from the server yet. */
+export interface OutboxRow extends Omit<OutgoingMessage, 'relatesTo'> {
+  relatesTo?: RelatesTo
+  /** The target as it was before this revision, for rolling back on rejection. */
+  original?: Message
 }
 
-/** What this device has sent and the server has accepted, in case that the server is restored from a backup. It has no text. */
-export interface Acceptance extends Pick<Queued, 'to' | 'order' | 'id' | 'sentAtMs' | 'about' | 'lastRemoval'> {
-  /** When the answer came, by the server's clock. */
-  atMs: number
+/**
+ * A sent message that the server accepted, kept in case the server is restored from a backup. Holds
+ * no content.
+ */
+export interface AcceptedMessage
+  extends Pick<OutboxRow, 'to' | 'sortKey' | 'id' | 'sentAtMs' | 'relatesTo' | 'lastRemoval'> {
+  /** When the response arrived, on the server's clock. */
+  acceptedAtMs: number
 }
 
-/** Recognizes a message that comes a second time. An id may be used again after a week, so the sending time is part of the key. */
-export interface Origin {
+/**
+ * Detects redelivered messages. Ids may be reused after a week, so the send time is part of the
+ * key.
+ */
+export interface DedupEntry {
   sentAtMs: number
   chat: string
   author: string
   device: number
   id: string
-  order: number
+  sortKey: number
 }
 
-/** A device of an account. */
+/** Credentials of one device of an account. */
 export interface Account {
   user: string
+  /** The device's number within the account. */
   device: number
+  /** The device's secret key. */
   key: Uint8Array
   deviceName: string
 }
 
-/** Single values, by their names. */
-export interface Values {
+/** Single values, by name. */
+export interface Metadata {
   account: Account
-  /** Keys of devices that are being added: a repeated call needs the same key. */
-  joining: { user: string; key: Uint8Array }
+  /** Key of the device being added. A retry must use the same key. */
+  pendingKey: { user: string; key: Uint8Array }
   cursor: Cursor
-  /** The cursor of the removed device that this store had before. Entries up to it are stored already. */
-  formerCursor: Cursor
-  /** The server has said that the account no longer has this device. */
+  /**
+   * Cursor of the removed device that previously used this store. Entries up to it are already
+   * stored.
+   */
+  previousCursor: Cursor
+  /** Set once the server reports that this device was removed from its account. */
   isRemoved: true
   /** The last seq before each jump of the cursor, newest first. */
-  beforeJumps: number[]
-  /** The restores of the cluster, as of this device's last session. */
+  seqsBeforeJumps: number[]
+  /** The cluster's restores, as of this device's last session. */
   restores: { id: string; backupMs: number }[]
-  /** Each new holder of the session draws a number. A holder that is not the newest must not write. */
-  holder: number
-  /** The nodes of the cluster, as URLs. */
+  /** Fencing token, generated by each new leader tab. A tab with an older token must not write. */
+  leaderToken: number
+  /** Base URLs of the cluster's nodes. */
   nodes: string[]
 }
 
-/** What this device knows about a person or a group. */
-export interface Person {
+/** Cached profile and contact state of a user or group. */
+export interface CachedProfile {
   id: string
   name: string
-  picture?: Uint8Array
-  /** A message of this service has arrived. */
-  hasSent?: boolean
-  /** A contact or service has the same name, apart from case, spacing and punctuation. */
-  isNameShared?: boolean
-  /** When it was asked for. */
-  atMs: number
-  /** This user has written to the person, accepted them, or has them in the contact list. */
+  /** An image of at most 1,024 × 1,024 pixels. */
+  avatar?: Uint8Array
+  /** Whether a message from this service account has been received. */
+  hasReceivedMessage?: boolean
+  /**
+   * Whether a contact or service account has the same name, ignoring case, spacing and punctuation.
+   */
+  isNameAmbiguous?: boolean
+  /** When the profile was fetched, in milliseconds since the Unix epoch. */
+  fetchedAtMs: number
+  /** Whether this user has messaged them, accepted them, or has them in the contact list. */
   isContact?: boolean
-  /** This user has blocked the person. */
+  /** Whether this user has blocked them. */
   isBlocked?: boolean
-  /** This user sees when the person is online. */
-  sees?: boolean
-  /** This user has asked for that, and has no answer yet. */
-  hasAsked?: boolean
-  /** The person has asked to see when this user is online, and has no answer yet. */
-  asks?: boolean
-  /** The person sees when this user is online. Unset until that was first allowed. */
-  isSeen?: boolean
-  /** `sees`, `hasAsked`, `asks` and `isSeen` may be outdated, because the queue had a gap or a restoration has undone changes. */
+  /** Whether this user can see their presence. */
+  isSubscribed?: boolean
+  /** Whether this user's request to see their presence is pending. */
+  isPendingOut?: boolean
+  /** Whether their request to see this user's presence is pending. */
+  isPendingIn?: boolean
+  /** Whether they can see this user's presence. Unset until that is first granted. */
+  isSubscriber?: boolean
+  /**
+   * The four presence flags may be outdated, because the queue had a gap or a restore rolled back
+   * changes.
+   */
   isStale?: boolean
 }
 
-export type Value = { [Name in keyof Values]: { name: Name; value: Values[Name] } }[keyof Values]
+export type MetadataRow = {
+  [Name in keyof Metadata]: { name: Name; value: Metadata[Name] }
+}[keyof Metadata]
 
-/** The rows of each table. */
+/** Row type of each table. */
 export interface Tables {
-  values: Value
+  metadata: MetadataRow
   chats: Chat
   messages: Message
-  places: Place
-  marks: Mark
-  outbox: Queued
-  acceptances: Acceptance
-  origins: Origin
-  people: Person
+  messageRefs: MessageRefRow
+  receiptRanges: ReceiptRange
+  outbox: OutboxRow
+  accepted: AcceptedMessage
+  dedup: DedupEntry
+  profiles: CachedProfile
   files: FileContent
   transfers: Transfer
 }
@@ -297,79 +353,99 @@ export interface Tables {
 export type Table = keyof Tables
 export type Key = string | number | (string | number)[]
 
-/** The fields that are the key of each table. */
-export const KEYS = {
-  values: 'name',
+/** Primary key fields of each table. */
+export const PRIMARY_KEYS = {
+  metadata: 'name',
   chats: 'id',
-  messages: ['chat', 'order'],
-  places: ['chat', 'side', 'incarnation', 'seq'],
-  marks: ['chat', 'incarnation', 'tick', 'last'],
-  outbox: ['to', 'order'],
-  acceptances: ['atMs', 'to', 'order'],
-  origins: ['sentAtMs', 'chat', 'author', 'device', 'id'],
-  people: 'id',
-  files: ['chat', 'order'],
-  transfers: ['chat', 'order'],
+  messages: ['chat', 'sortKey'],
+  messageRefs: ['chat', 'side', 'incarnation', 'seq'],
+  receiptRanges: ['chat', 'incarnation', 'receiptType', 'last'],
+  outbox: ['to', 'sortKey'],
+  accepted: ['acceptedAtMs', 'to', 'sortKey'],
+  dedup: ['sentAtMs', 'chat', 'author', 'device', 'id'],
+  profiles: 'id',
+  files: ['chat', 'sortKey'],
+  transfers: ['chat', 'sortKey'],
 } as const satisfies Record<Table, string | string[]>
 
-/** Keys from `first` to `last`, both included. */
-export interface Range {
+/** Keys from `first` to `last`, inclusive. */
+export interface KeyRange {
   first?: Key
   last?: Key
-  isBackwards?: boolean
+  reverse?: boolean
   limit?: number
 }
 
-export interface Reader {
+export interface ReadTransaction {
   get<T extends Table>(table: T, key: Key): Promise<Tables[T] | undefined>
-  scan<T extends Table>(table: T, range?: Range): Promise<Tables[T][]>
+  scan<T extends Table>(table: T, range?: KeyRange): Promise<Tables[T][]>
 }
 
-export interface Writer extends Reader {
+export interface WriteTransaction extends ReadTransaction {
   put<T extends Table>(table: T, row: Tables[T]): void
   delete(table: Table, key: Key): void
 }
 
+/** A transactional key-value store. Implemented on IndexedDB and SQLite. */
 export interface Store {
-  read<Result>(work: (rows: Reader) => Promise<Result>): Promise<Result>
-  write<Result>(work: (rows: Writer) => Promise<Result>): Promise<Result>
-  /** Deletes everything. */
-  erase(): Promise<void>
+  read<Result>(fn: (tx: ReadTransaction) => Promise<Result>): Promise<Result>
+  write<Result>(fn: (tx: WriteTransaction) => Promise<Result>): Promise<Result>
+  /** Deletes all rows. */
+  clear(): Promise<void>
   close(): void
 }
 
-export async function value<Name extends keyof Values>(
-  rows: Reader,
+export async function getMetadata<Name extends keyof Metadata>(
+  tx: ReadTransaction,
   name: Name,
-): Promise<Values[Name] | undefined> {
-  const row = await rows.get('values', name)
-  return row?.value as Values[Name] | undefined
+): Promise<Metadata[Name] | undefined> {
+  const row = await tx.get('metadata', name)
+  return row?.value as Metadata[Name] | undefined
 }
 
-export function keep<Name extends keyof Values>(rows: Writer, name: Name, value: Values[Name]): void {
-  rows.put('values', { name, value } as Value)
+export function setMetadata<Name extends keyof Metadata>(
+  tx: WriteTransaction,
+  name: Name,
+  value: Metadata[Name],
+): void {
+  tx.put('metadata', { name, value } as MetadataRow)
 }
 
-/** The chat with gaps and news about the account. No user or group has this name, and nothing can be sent there. */
-export const ROOST_CHAT = '~roost'
+/** Id of the read-only chat that holds gap and account notices. No user or group has this id. */
+export const SYSTEM_CHAT = '~roost'
 
-/** The contact group of people from whom this user hides their presence. It is on the server, so that all devices respect it. */
+/**
+ * Contact group of the users from whom this user hides their presence. It is stored on the server
+ * so that all devices honor it.
+ */
 export const PRESENCE_HIDDEN = 'Presence hidden'
 
-/** Whether users must accept this group. The groups of an app are made by its backend. */
+/**
+ * Whether a group must be accepted like a message request. Groups created by an application's
+ * backend need no consent.
+ */
 export const needsConsent = (id: string): boolean => isGroup(id) && !id.startsWith('group.app.')
 
+/** Whether an id belongs to a group. */
 export const isGroup = (id: string): boolean => id.startsWith('group.')
 
-/** Whether this is a service account. Only administrators create such ids, so users cannot imitate them. */
-export const isService = (id: string): boolean => /^(?!user\.|group\.)[a-z][a-z0-9._-]{0,63}$/.test(id)
+/**
+ * Whether an id belongs to a service account. Only administrators can create these, so users cannot
+ * impersonate them.
+ */
+export const isServiceAccount = (id: string): boolean =>
+  /^(?!user\.|group\.)[a-z][a-z0-9._-]{0,63}$/.test(id)
 
-/** Changes some fields of a person, who may be new. */
-export async function updatePerson(rows: Writer, id: string, change: Partial<Person>): Promise<void> {
-  rows.put('people', { id, name: '', atMs: 0, ...(await rows.get('people', id)), ...change })
+/** Updates fields of a cached profile, creating it if necessary. */
+export async function updateProfile(
+  tx: WriteTransaction,
+  id: string,
+  patch: Partial<CachedProfile>,
+): Promise<void> {
+  tx.put('profiles', { id, name: '', fetchedAtMs: 0, ...(await tx.get('profiles', id)), ...patch })
 }
 
-/** Whether a failed write was caused by a lack of space. SQLite's code for that is 13. */
+/** Whether a write failed because storage is full. 13 is `SQLITE_FULL`. */
 export function isStoreFull(error: unknown): boolean {
   const { name, errcode } = Object(error) as { name?: string; errcode?: number }
   return name === 'QuotaExceededError' || errcode === 13

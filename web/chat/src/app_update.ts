@@ -1,0 +1,41 @@
+/**
+ * Registers the service worker that caches the app, and offers an update once it has the next
+ * build.
+ */
+
+import { useSyncExternalStore } from 'react'
+
+let waiting: ServiceWorker | undefined
+const listeners = new Set<() => void>()
+
+export async function registerServiceWorker(): Promise<void> {
+  const workers = navigator.serviceWorker
+  if (!workers) return
+  // This build's files are deleted when the next worker activates, even if another tab triggered
+  // that.
+  workers.addEventListener('controllerchange', () => location.reload())
+  const registration = await workers.register('worker.js')
+  const checkWaiting = (): void => {
+    waiting = (registration.active && registration.waiting) ?? undefined
+    for (const listener of listeners) listener()
+  }
+  const watch = (): void => registration.installing?.addEventListener('statechange', checkWaiting)
+  registration.addEventListener('updatefound', watch)
+  watch()
+  checkWaiting()
+  // An installed app can stay open for weeks.
+  document.addEventListener('visibilitychange', () => {
+    if (!document.hidden && navigator.onLine) registration.update().catch(console.warn)
+  })
+}
+
+/** Returns a function that switches to the next build, if one is waiting. */
+export function useUpdate(): (() => void) | undefined {
+  const worker = useSyncExternalStore(subscribe, () => waiting)
+  return worker && (() => worker.postMessage('skip-waiting'))
+}
+
+function subscribe(listener: () => void): () => void {
+  listeners.add(listener)
+  return () => listeners.delete(listener)
+}

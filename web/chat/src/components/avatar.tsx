@@ -1,0 +1,98 @@
+/** Avatars, display names and status ticks. */
+
+import type { ReactNode } from 'react'
+import {
+  type CachedProfile,
+  type ChatView,
+  type DeliveryStatus,
+  isGroup,
+  isServiceAccount,
+  SYSTEM_CHAT,
+} from 'roost-client'
+import { displayName, isOfficial } from '../display_names'
+import { useChat } from '../hooks'
+import { strings } from '../i18n'
+import { Icon } from './icon'
+import { useThumbnailUrl } from './thumbnail_url'
+
+export const useDisplayName = (id: string): string => displayName(id, useChat(id)?.profile)
+
+/** Returns a stable hue for a user or group. */
+export function hueFor(id: string): number {
+  let hash = 0
+  for (const character of id) hash = (hash * 31 + (character.codePointAt(0) ?? 0)) % 65_521
+  // Spread out the hues of consecutive numbers.
+  return (hash * 137) % 360
+}
+
+/** An avatar. The service account badge extends beyond the image, so users cannot fake it. */
+export function Avatar({
+  id,
+  profile,
+  small,
+}: {
+  id: string
+  profile?: CachedProfile
+  small?: boolean
+}): ReactNode {
+  const avatarUrl = useThumbnailUrl(profile?.avatar)
+  const isGroupChat = isGroup(id)
+  const className = `avatar ${isGroupChat ? 'group' : ''} ${small ? 'small' : ''}`
+  const initials = getInitials(profile?.name || (isServiceAccount(id) ? id : ''))
+  const icon = id === SYSTEM_CHAT ? 'info' : isGroupChat ? 'people' : 'person'
+  return (
+    <span className={className} style={{ '--hue': hueFor(id) } as object}>
+      <span aria-hidden="true">
+        {avatarUrl ? <img src={avatarUrl} alt="" /> : initials || <Icon name={icon} />}
+      </span>
+      {isOfficial(id, profile) && <Icon name="verified" label={strings.officialAccount} />}
+    </span>
+  )
+}
+
+function getInitials(name: string): string {
+  // Skip a leading title such as "Dr.".
+  const parts = name
+    .replace(/^\p{L}{2,}\.\s+/u, '')
+    .split(/\s+/)
+    .filter((part) => /^\p{L}/u.test(part))
+  const first = parts[0]
+  const last = parts.length > 1 ? parts[parts.length - 1] : undefined
+  return [first, last]
+    .map((part) => [...(part ?? '')][0] ?? '')
+    .join('')
+    .toLocaleUpperCase()
+}
+
+const STATUS_TICKS: Record<
+  DeliveryStatus['type'],
+  { icon: string; variant: string; label: string } | undefined
+> = {
+  queued: { icon: 'tick-clock', variant: 'clock', label: strings.notSentYet },
+  accepted: { icon: 'tick-single', variant: 'single', label: strings.accepted },
+  delivered: { icon: 'tick-double', variant: '', label: strings.delivered },
+  read: { icon: 'tick-read', variant: 'read', label: strings.read },
+  expired: undefined,
+  unknown: undefined,
+  rejected: undefined,
+}
+
+export function StatusTick({ status }: { status: DeliveryStatus | undefined }): ReactNode {
+  const tick = status && STATUS_TICKS[status.type]
+  if (!tick) return null
+  return (
+    <svg className={`tick ${tick.variant}`} role="img" aria-label={tick.label}>
+      <use href={`#${tick.icon}`} />
+    </svg>
+  )
+}
+
+/** Whether a chat's name or phone number matches a search query. */
+export function matchesQuery(chat: ChatView, query: string): boolean {
+  const digits = query.replace(/\D/g, '').replace(/^0+/, '')
+  const isNumber = digits.length > 2 && !/\p{L}/u.test(query) && chat.id.includes(digits)
+  return (
+    isNumber ||
+    displayName(chat.id, chat.profile).toLocaleLowerCase().includes(query.toLocaleLowerCase())
+  )
+}

@@ -1,0 +1,90 @@
+/** Status banners: offline, storage errors, signed out, and update available. */
+
+import { type ReactNode, useEffect, useState } from 'react'
+import { useUpdate } from '../app_update'
+import { useConnection, useQuery, useRoost } from '../hooks'
+import { strings } from '../i18n'
+import { navigate, SIGN_IN_PATH } from '../routes'
+import { Icon } from './icon'
+
+/** Delay before the offline banner appears. Failover to another node finishes within this time. */
+const OFFLINE_BANNER_DELAY_MS = 2_000
+
+export function Banners(): ReactNode {
+  const connection = useConnection()
+  const update = useUpdate()
+  switch (connection.type) {
+    case 'offline':
+    case 'connecting':
+      return <OfflineBanner />
+    case 'full':
+      return <Banner icon="alert" title={strings.storageFull} text={strings.storageFullHint} />
+    case 'storeFailed':
+      return <Banner icon="alert" title={strings.storageFailed} text={strings.storageFailedHint} />
+    case 'ended':
+      return <SignedOutBanner />
+    case 'online':
+      return (
+        update && (
+          <Banner
+            icon="refresh"
+            title={strings.newVersion}
+            action={strings.reload}
+            onPress={update}
+          />
+        )
+      )
+  }
+}
+
+function OfflineBanner(): ReactNode {
+  const [isVisible, setVisible] = useState(false)
+  useEffect(() => {
+    const timer = setTimeout(() => setVisible(true), OFFLINE_BANNER_DELAY_MS)
+    return () => clearTimeout(timer)
+  }, [])
+  const pendingCount = useQuery('waiting', (roost) => roost.pendingCount()) ?? 0
+  return (
+    isVisible && (
+      <Banner icon="offline" title={strings.offline} text={strings.offlineHint(pendingCount)} />
+    )
+  )
+}
+
+function SignedOutBanner(): ReactNode {
+  if (!useRoost().isRemoved)
+    return <Banner icon="alert" title={strings.sessionEnded} text={strings.sessionEndedHint} />
+  return (
+    <Banner
+      icon="alert"
+      title={strings.signedOut}
+      text={strings.signedOutHint}
+      action={strings.signInAgain}
+      onPress={() => navigate(SIGN_IN_PATH)}
+    />
+  )
+}
+
+function Banner(props: {
+  icon: string
+  title: string
+  text?: string
+  action?: string
+  onPress?: () => void
+}): ReactNode {
+  const { icon, title, text, action, onPress } = props
+  return (
+    <div className="banner" role="status">
+      <Icon name={icon} />
+      <span>
+        <b>{title}</b>
+        {text}{' '}
+        {action && (
+          <button type="button" className="link-button" onClick={onPress}>
+            {action}
+          </button>
+        )}
+      </span>
+    </div>
+  )
+}

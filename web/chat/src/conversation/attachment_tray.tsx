@@ -1,0 +1,139 @@
+/** The attachment tray: files waiting above the composer, whose text becomes their caption. */
+
+import { type ReactNode, useEffect, useState, useSyncExternalStore } from 'react'
+import { isImage, mayContainLocation, type PreparedImage, prepareImage } from 'roost-client'
+import { Icon, IconButton } from '../components/icon'
+import { useThumbnailUrl } from '../components/thumbnail_url'
+import { useRoost } from '../hooks'
+import { formatBytes, strings } from '../i18n'
+import { fileTypeLabel } from './file_message'
+
+/** A selected file and the promise of its prepared content. */
+export interface PendingAttachment {
+  key: number
+  name: string
+  bytes: number
+  /** `mayHaveLocation`: the file is sent with metadata that may include GPS coordinates. */
+  ready: Promise<Partial<PreparedImage> & { content: Blob; mayHaveLocation: boolean }>
+}
+
+let nextKey = 0
+
+/** Images are re-encoded while the user types a caption. */
+function prepareAttachment(file: File): PendingAttachment {
+  const mayHaveLocation = mayContainLocation(file)
+  // An image that cannot be decoded here is treated as a plain file, for the recipient too.
+  const asFile = {
+    content: isImage({ mimeType: file.type }) ? file.slice() : file,
+    mayHaveLocation,
+  }
+  const image = file.type.startsWith('image/')
+    ? prepareImage(file).catch(() => undefined)
+    : Promise.resolve(undefined)
+  const ready = image.then((image) =>
+    image ? { ...image, mayHaveLocation: mayHaveLocation && image.isOriginal } : asFile,
+  )
+  return { key: nextKey++, name: file.name, bytes: file.size, ready }
+}
+
+export interface Attachments {
+  files: PendingAttachment[]
+  /** Whether the last selection included a directory or an empty file, which cannot be sent. */
+  hasSkipped: boolean
+  add: (files: Iterable<File>) => void
+  remove: (files: PendingAttachment[]) => void
+}
+
+/** Unsent files by user and chat. They are kept while the user switches chats. */
+const unsent = new Map<string, PendingAttachment[]>()
+const listeners = new Set<() => void>()
+
+function subscribe(listener: () => void): () => void {
+  listeners.add(listener)
+  return () => listeners.delete(listener)
+}
+
+export function useAttachments(chat: string): Attachments {
+  const key = `${useRoost().account?.user} ${chat}`
+  const files = useSyncExternalStore(subscribe, () => unsent.get(key)) ?? NONE
+  const [hasSkipped, setSkipped] = useState(false)
+  const update = (transform: (files: PendingAttachment[]) => PendingAttachment[]): void => {
+    unsent.set(key, transform(unsent.get(key) ?? []))
+    for (const listener of listeners) listener()
+  }
+  const add = (selected: Iterable<File>): void => {
+    const all = [...selected]
+    setSkipped(all.some(({ size }) => size === 0))
+    update((previous) => [
+      ...previous,
+      ...all.filter(({ size }) => size > 0).map(prepareAttachment),
+    ])
+  }
+  const remove = (removed: PendingAttachment[]): void => {
+    setSkipped(false)
+    update((previous) => previous.filter((file) => !removed.includes(file)))
+  }
+  return { files, hasSkipped, add, remove }
+}
+
+const NONE: PendingAttachment[] = []
+
+export function AttachmentTray({ files, remove }: Attachments): ReactNode {
+  const [mayHaveLocation, setMayHaveLocation] = useState(false)
+  useEffect(() => {
+    let isCancelled = false
+    setMayHaveLocation(false)
+    for (const { ready } of files)
+      void ready.then((file) => !isCancelled && file.mayHaveLocation && setMayHaveLocation(true))
+    return () => {
+      isCancelled = true
+    }
+  }, [files])
+  return (
+    <>
+      <ul className="attachment-tray">
+        {files.map((file) => (
+          <AttachmentItem key={file.key} file={file} onRemove={() => remove([file])} />
+        ))}
+      </ul>
+      {mayHaveLocation && (
+        <p className="warning" role="status">
+          <Icon name="info" />
+          <span>{strings.locationWarning}</span>
+        </p>
+      )}
+    </>
+  )
+}
+
+function AttachmentItem({
+  file,
+  onRemove,
+}: {
+  file: PendingAttachment
+  onRemove: () => void
+}): ReactNode {
+  const [thumbnail, setThumbnail] = useState<Uint8Array>()
+  useEffect(() => void file.ready.then(({ thumbnail }) => setThumbnail(thumbnail)), [file])
+  const url = useThumbnailUrl(thumbnail)
+  return (
+    <li title={file.name}>
+      {url ? (
+        <img src={url} alt={file.name} />
+      ) : (
+        <>
+          <span className="file-type" aria-hidden="true">
+            {fileTypeLabel(file.name)}
+          </span>
+          <span>
+            <b className="truncate" dir="auto">
+              {file.name}
+            </b>
+            <small>{formatBytes(file.bytes)}</small>
+          </span>
+        </>
+      )}
+      <IconButton icon="close" label={strings.cancelFile(file.name)} onPress={onRemove} />
+    </li>
+  )
+}

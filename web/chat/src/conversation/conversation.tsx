@@ -1,0 +1,310 @@
+/** The conversation pane: header, timeline and composer. */
+
+import { type DragEvent, type ReactNode, useEffect, useState } from 'react'
+import {
+  type ChatView,
+  GroupRole,
+  isGroup,
+  isServiceAccount,
+  type Roost,
+  SYSTEM_CHAT,
+} from 'roost-client'
+import { Avatar } from '../components/avatar'
+import { Banners } from '../components/banners'
+import { BackButton, Icon, IconButton } from '../components/icon'
+import { ErrorMessage, useAsyncAction } from '../components/panel'
+import { displayName, formatPhoneNumber, isOfficial, isTrusted, shortName } from '../display_names'
+import {
+  affectsChat,
+  setBlocked,
+  useChat,
+  useConnection,
+  useMembers,
+  useQuery,
+  useRoost,
+} from '../hooks'
+import { strings } from '../i18n'
+import { usePresenceLabel } from '../presence'
+import { chatInfoPath, navigate, navigateBack } from '../routes'
+import { type Attachments, useAttachments } from './attachment_tray'
+import { Composer } from './composer'
+import { CanSendContext, type ComposerMode } from './composer_mode'
+import { Timeline } from './timeline'
+
+/** Interval at which the open chat's name and avatar are refetched. */
+const PROFILE_REFRESH_INTERVAL_MS = 50_000
+/** Allowance for group events among the unread messages. They do not count as unread. */
+const SYSTEM_EVENTS_MAX = 200
+
+export function Conversation({
+  chat,
+  focusSortKey,
+  typing,
+}: {
+  chat: string
+  focusSortKey?: number
+  typing?: string
+}): ReactNode {
+  const view = useChat(chat)
+  const [mode, setMode] = useComposerMode(chat)
+  const [firstUnread, setFirstUnread] = useState<{ count: number; sortKey: number }>()
+  const roost = useRoost()
+  // The unread divider stays until the chat is closed.
+  useEffect(() => {
+    if (!view || firstUnread) return
+    void roost
+      .getMessages(chat, view.unread > 0 ? view.unread + SYSTEM_EVENTS_MAX : 1)
+      .then((messages) => {
+        const first = messages.filter(({ content }) => content.type !== 'group').at(-view.unread)
+        setFirstUnread({ count: view.unread, sortKey: first?.sortKey ?? 0 })
+      })
+  }, [view, firstUnread, roost, chat])
+  useEffect(() => {
+    roost.refreshProfile(chat)
+    const timer = setInterval(
+      () => document.hidden || roost.refreshProfile(chat),
+      PROFILE_REFRESH_INTERVAL_MS,
+    )
+    return () => clearInterval(timer)
+  }, [roost, chat])
+  const name = displayName(chat, view?.profile)
+  const briefName = shortName(chat, view?.profile)
+  const attachments = useAttachments(chat)
+  const isEnded = useConnection().type === 'ended'
+  const role = useMembers(view?.onlyAdminsPost ? chat : '')?.find(
+    ({ user }) => user === roost.account?.user,
+  )?.role
+  const isReadOnly = role === GroupRole.MEMBER
+  const canSend =
+    view !== undefined &&
+    !isReadOnly &&
+    !isEnded &&
+    !view.hasLeft &&
+    !view.isMessageRequest &&
+    !view.profile?.isBlocked &&
+    chat !== SYSTEM_CHAT
+  const drop = useFileDrop(attachments, canSend)
+  return (
+    <section className="conversation" aria-label={name} {...drop.handlers}>
+      <header className="top-bar">
+        <BackButton to="#" variant="back" label={strings.backToChats} />
+        <div className="identity">
+          <Avatar id={chat} profile={view?.profile} />
+          <div>
+            <h1>
+              <button
+                type="button"
+                className="truncate"
+                dir="auto"
+                onClick={() => navigate(chatInfoPath(chat))}
+              >
+                {name}
+              </button>
+            </h1>
+            <small className={typing ? 'truncate highlight' : 'truncate'}>
+              {view && <Subtitle chat={view} isTyping={typing !== undefined} />}
+            </small>
+          </div>
+        </div>
+        <span className="header-actions">
+          <IconButton
+            icon="more"
+            label={isGroup(chat) ? strings.groupInfo : strings.chatInfo}
+            onPress={() => navigate(chatInfoPath(chat))}
+          />
+        </span>
+      </header>
+      <Banners />
+      {view && firstUnread && (
+        <CanSendContext value={canSend}>
+          <Timeline
+            chat={view}
+            name={briefName}
+            firstUnread={firstUnread}
+            isTyping={typing !== undefined}
+            focusSortKey={focusSortKey}
+            onComposerMode={setMode}
+          />
+        </CanSendContext>
+      )}
+      {view?.hasLeft ? (
+        <p className="hint">{strings.leftGroup}</p>
+      ) : isEnded ? (
+        <p className="hint">{strings.signInToSend}</p>
+      ) : view?.profile?.isBlocked ? (
+        <BlockedPrompt chat={chat} name={briefName} />
+      ) : view?.isMessageRequest ? (
+        <MessageRequestPrompt chat={chat} addedBy={view.addedBy} />
+      ) : isReadOnly ? (
+        <p className="hint">{strings.onlyAdminsPost}</p>
+      ) : (
+        // An edit gets its own composer instance, which preserves the draft.
+        canSend && (
+          <Composer
+            key={mode?.type === 'edit' ? mode.message.sortKey : 0}
+            chat={view}
+            name={briefName}
+            attachments={attachments}
+            mode={mode}
+            onDone={() => setMode(undefined)}
+          />
+        )
+      )}
+      {drop.isDragOver && (
+        <p className="drop-zone">
+          <Icon name="photo" />
+          {strings.dropFiles(briefName)}
+        </p>
+      )}
+    </section>
+  )
+}
+
+/** Holds the reply or edit in progress. It is cleared when its message is deleted. */
+function useComposerMode(
+  chat: string,
+): [ComposerMode | undefined, (mode: ComposerMode | undefined) => void] {
+  const [mode, setMode] = useState<ComposerMode>()
+  const sortKey = mode?.message.sortKey ?? 0
+  const isDeleted = async (roost: Roost): Promise<boolean> => {
+    const [message] = await roost.getMessagesFrom(chat, sortKey, 1)
+    return message?.sortKey !== sortKey || message.content.type === 'deleted'
+  }
+  return [useQuery(`${chat} ${sortKey}`, isDeleted, affectsChat(chat)) ? undefined : mode, setMode]
+}
+
+/** Accepts files dropped onto the conversation. */
+function useFileDrop(
+  { add }: Attachments,
+  canSend: boolean,
+): { isDragOver: boolean; handlers: object } {
+  const [depth, setDepth] = useState(0)
+  const ifFiles = (handler: (event: DragEvent) => void) => (event: DragEvent) => {
+    if (!canSend || !event.dataTransfer.types.includes('Files')) return
+    event.preventDefault()
+    handler(event)
+  }
+  const handlers = {
+    // `dragenter` fires on the next element before `dragleave` fires on the previous one.
+    onDragEnter: ifFiles(() => setDepth((depth) => depth + 1)),
+    onDragLeave: ifFiles(() => setDepth((depth) => depth - 1)),
+    onDragOver: ifFiles(() => {}),
+    onDrop: ifFiles((event) => {
+      setDepth(0)
+      add(event.dataTransfer.files)
+    }),
+  }
+  return { isDragOver: depth > 0, handlers }
+}
+
+/** The header's subtitle: presence, phone number or group members. */
+function Subtitle({
+  chat: { id, profile },
+  isTyping,
+}: {
+  chat: ChatView
+  isTyping: boolean
+}): ReactNode {
+  const me = useRoost().account?.user
+  const members = useMembers(id) ?? []
+  const presenceLabel = usePresenceLabel(id, Boolean(profile?.isSubscribed && !profile.isBlocked))
+  if (profile?.isBlocked) return strings.blocked
+  if (isTyping) return strings.isTyping
+  if (id === SYSTEM_CHAT) return strings.aboutAccount
+  if (isServiceAccount(id)) return isOfficial(id, profile) && strings.officialAccount
+  if (!isGroup(id))
+    return isTrusted(id, profile)
+      ? presenceLabel || (profile?.name && <bdi>{formatPhoneNumber(id)}</bdi>)
+      : strings.notInContacts
+  if (members.length > NAMES_MAX) return strings.memberCount(members.length)
+  const others = members
+    .filter(({ user }) => user !== me)
+    .map(({ user }) => <MemberName key={user} id={user} />)
+  return members.length > 0 && [...others, strings.andYou]
+}
+
+/** Larger groups show a member count instead of names. */
+const NAMES_MAX = 8
+
+function MemberName({ id }: { id: string }): ReactNode {
+  return (
+    <>
+      <bdi>{shortName(id, useChat(id)?.profile)}</bdi>,{' '}
+    </>
+  )
+}
+
+/** Prompt for a message request: a stranger sent a message or added this user to a group. */
+function MessageRequestPrompt({ chat, addedBy }: { chat: string; addedBy?: string }): ReactNode {
+  const roost = useRoost()
+  const action = useAsyncAction()
+  // The chat stays a request, so that no read receipt is sent.
+  const dismiss = async (id: string): Promise<void> => {
+    if (isGroup(id))
+      await roost.accounts.changeGroup({ group: id, remove: [roost.account?.user ?? ''] })
+    else await roost.setBlocked(id, true)
+    await roost.markRead(id)
+    await roost.updateChat(id, { isArchived: true })
+  }
+  const decline = (): Promise<void> => dismiss(chat).then(() => navigateBack('#'))
+  const blockAndLeave = async (user: string): Promise<void> => {
+    await roost.setBlocked(user, true)
+    const others = (await roost.getChats()).filter(
+      (other) =>
+        other.id !== chat && other.isMessageRequest && !other.hasLeft && other.addedBy === user,
+    )
+    for (const { id } of others) await dismiss(id)
+    await decline()
+  }
+  return (
+    <div className="prompt">
+      <p>
+        {!isGroup(chat)
+          ? strings.messageRequest
+          : addedBy
+            ? strings.groupRequest
+            : strings.existingGroupRequest}
+      </p>
+      <ErrorMessage text={action.error} />
+      <div>
+        <button type="button" className="button danger" onClick={() => action.run(decline)}>
+          {isGroup(chat) ? strings.leave : strings.block}
+        </button>
+        {addedBy && (
+          <button
+            type="button"
+            className="button danger"
+            onClick={() => action.run(() => blockAndLeave(addedBy))}
+          >
+            {strings.blockAndLeave}
+          </button>
+        )}
+        <button
+          type="button"
+          className="button primary"
+          onClick={() => void roost.updateChat(chat, { isMessageRequest: false })}
+        >
+          {strings.accept}
+        </button>
+      </div>
+    </div>
+  )
+}
+
+function BlockedPrompt({ chat, name }: { chat: string; name: string }): ReactNode {
+  const roost = useRoost()
+  const action = useAsyncAction()
+  return (
+    <div className="prompt">
+      <p>{strings.youBlocked(name)}</p>
+      <ErrorMessage text={action.error} />
+      <button
+        type="button"
+        className="button"
+        onClick={() => action.run(() => setBlocked(roost, chat, false))}
+      >
+        {strings.unblock}
+      </button>
+    </div>
+  )
+}

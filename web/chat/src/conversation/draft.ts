@@ -1,0 +1,65 @@
+/**
+ * Drafts. They live in the store, but a page that unloads cannot finish a transaction, so each
+ * keystroke is also written synchronously to `localStorage` until the store has it.
+ */
+
+import { useCallback, useEffect, useRef, useState } from 'react'
+import type { ChatView } from 'roost-client'
+import { useRoost } from '../hooks'
+
+/** Time after the last keystroke at which a draft is stored. */
+const DEBOUNCE_MS = 500
+
+/** Returns the initial draft and its setter. Setting `undefined` cancels a pending write. */
+export function useDraft({ id, draft }: ChatView): [string, (text: string | undefined) => void] {
+  const roost = useRoost()
+  const key = keyPrefix(roost.account?.user) + id
+  const [recovered] = useState(
+    () => withLocalStorage((storage) => storage.getItem(key)) ?? undefined,
+  )
+  const pending = useRef(recovered)
+  const timer = useRef<ReturnType<typeof setTimeout>>(undefined)
+  const flush = useCallback(async () => {
+    const text = pending.current
+    if (text === undefined) return
+    pending.current = undefined
+    await roost.updateChat(id, { draft: text || undefined })
+    withLocalStorage((storage) => storage.getItem(key) === text && storage.removeItem(key))
+  }, [roost, id, key])
+  useEffect(() => {
+    void flush()
+    document.addEventListener('visibilitychange', flush)
+    return () => {
+      document.removeEventListener('visibilitychange', flush)
+      void flush()
+    }
+  }, [flush])
+  const setDraft = (text: string | undefined): void => {
+    pending.current = text
+    withLocalStorage((storage) =>
+      text === undefined ? storage.removeItem(key) : storage.setItem(key, text),
+    )
+    clearTimeout(timer.current)
+    timer.current = setTimeout(flush, DEBOUNCE_MS)
+  }
+  return [recovered ?? draft ?? '', setDraft]
+}
+
+/** Deletes a user's drafts that have not reached the store. */
+export function clearPendingDrafts(user: string | undefined): void {
+  withLocalStorage((storage) => {
+    for (const key of Object.keys(storage))
+      if (key.startsWith(keyPrefix(user))) storage.removeItem(key)
+  })
+}
+
+const keyPrefix = (user: string | undefined): string => `roost-draft ${user} `
+
+/** `localStorage` throws when it is full or disabled. The draft is then saved only to the store. */
+function withLocalStorage<Result>(fn: (storage: Storage) => Result): Result | undefined {
+  try {
+    return fn(localStorage)
+  } catch {
+    return undefined
+  }
+}

@@ -1,0 +1,43 @@
+/** Access to downloaded files. */
+
+import { useEffect, useState } from 'react'
+import type { MessageView } from 'roost-client'
+import { useRoost } from '../hooks'
+
+/** Returns an object URL for a message's file, if it is on this device. */
+export function useFileUrl({ chat, sortKey, content }: MessageView): string | undefined {
+  const roost = useRoost()
+  const isDownloaded = content.type === 'file' && content.file.isDownloaded
+  const [url, setUrl] = useState<string>()
+  useEffect(() => {
+    if (!isDownloaded) return
+    let isCancelled = false
+    let objectUrl = ''
+    void roost.getFile({ chat, sortKey }).then((file) => {
+      if (!file || isCancelled) return
+      objectUrl = URL.createObjectURL(file)
+      setUrl(objectUrl)
+    })
+    return () => {
+      isCancelled = true
+      setUrl(undefined)
+      URL.revokeObjectURL(objectUrl)
+    }
+  }, [roost, chat, sortKey, isDownloaded])
+  return isDownloaded ? url : undefined
+}
+
+/** The browser reads the blob after the click, so its URL is kept valid for a minute. */
+export function saveBlob(content: Blob, name: string): void {
+  const url = URL.createObjectURL(content.slice(0, content.size, 'application/octet-stream'))
+  saveUrl(url, name)
+  setTimeout(() => URL.revokeObjectURL(url), 60_000)
+}
+
+/** Saves a file to the browser's download folder. */
+export function saveUrl(url: string, name: string): void {
+  const link = document.createElement('a')
+  link.href = url
+  link.download = name
+  link.click()
+}

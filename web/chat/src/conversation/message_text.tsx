@@ -1,0 +1,89 @@
+import { type ReactNode, useState } from 'react'
+import { flushSync } from 'react-dom'
+import { excerpt } from '../excerpt'
+import { strings } from '../i18n'
+
+/**
+ * Initially displayed length of a message, in UTF-16 code units. Each "Read more" quadruples it.
+ */
+const INITIAL_LENGTH = 1_500
+
+/** Excludes invisible characters, which could reorder or hide part of a link. */
+const LINK = /(https?:\/\/[^\s<>"\p{C}]+)/u
+
+/** Laying out a run of combining marks takes quadratic time. */
+const STACKED_MARKS = /\p{M}{8}/u
+
+/** Renders message text with clickable links. `isExpanded` shows all of it, if that is safe. */
+export function MessageText({
+  text,
+  isExpanded,
+}: {
+  text: string
+  isExpanded?: boolean
+}): ReactNode {
+  const [length, setLength] = useState(INITIAL_LENGTH)
+  if (text.length <= length || (isExpanded && !STACKED_MARKS.test(text))) return linkify(text)
+  // A truncated link would point somewhere else.
+  const [start = '', truncatedLink = ''] = excerpt(text, length).split(/(https?:\/\/\S*)$/)
+  return (
+    <>
+      {linkify(start)}
+      {truncatedLink}{' '}
+      <button
+        type="button"
+        className="link-button"
+        onClick={({ currentTarget }) =>
+          preserveScrollTop(currentTarget.parentElement, () => setLength(4 * length))
+        }
+      >
+        {strings.readMore}
+      </button>
+    </>
+  )
+}
+
+/**
+ * The timeline is anchored at the bottom, so an expanding message would grow upward, away from the
+ * line being read.
+ */
+function preserveScrollTop(element: HTMLElement | null, grow: () => void): void {
+  const before = element?.getBoundingClientRect().top ?? 0
+  flushSync(grow)
+  element?.closest('.scroller')?.scrollBy(0, element.getBoundingClientRect().top - before)
+}
+
+function linkify(text: string): ReactNode {
+  return text.split(LINK).flatMap((part, index) => {
+    if (index % 2 === 0) return [part]
+    const link = trimTrailingPunctuation(part)
+    const anchor = (
+      // biome-ignore lint/suspicious/noArrayIndexKey: a link can occur twice, and links never reorder
+      <a key={index} href={link} dir="ltr" target="_blank" rel="noreferrer noopener">
+        {linkLabel(link)}
+      </a>
+    )
+    return [anchor, part.slice(link.length)]
+  })
+}
+
+/**
+ * Shows the host that the browser will contact: in Punycode, and without a username that could pose
+ * as a host.
+ */
+function linkLabel(link: string): string {
+  const [, authority = '', rest = ''] = /^https?:[/\\]+([^/\\?#]*)(.*)$/su.exec(link) ?? []
+  return (URL.canParse(link) && authority ? new URL(link).host : authority) + rest
+}
+
+/**
+ * Strips trailing sentence punctuation. A closing parenthesis is kept if the link contains the
+ * opening one.
+ */
+function trimTrailingPunctuation(link: string): string {
+  let unmatched = link.split(')').length - link.split('(').length
+  let end = link.length
+  while (".,;:!?'".includes(link.charAt(end - 1)) || (link[end - 1] === ')' && unmatched-- > 0))
+    end -= 1
+  return link.slice(0, end)
+}

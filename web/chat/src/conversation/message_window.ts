@@ -1,0 +1,165 @@
+/**
+ * Windowing for long chats. Only a slice of the messages is rendered, so a chat with 50,000
+ * messages is as fast as one with 50, and the scroll position is preserved as the slice moves.
+ */
+
+import { type RefObject, useCallback, useEffect, useLayoutEffect, useRef, useState } from 'react'
+import type { MessageView } from 'roost-client'
+import { useMessages, useRoost } from '../hooks'
+
+/** Number of messages loaded at a time, and maximum number rendered. */
+const PAGE_SIZE = 60
+const RENDERED_MAX = 300
+/** More messages are loaded within this distance of either end. */
+const PREFETCH_DISTANCE_PX = 800
+/**
+ * Within this distance of the end, the view follows new messages. Further up, a button jumps there.
+ */
+const AT_END_DISTANCE_PX = 32
+
+interface WindowRange {
+  limit: number
+  /** Only messages before this sort key are rendered. */
+  before: number
+}
+
+export interface MessageWindow {
+  messages?: MessageView[]
+  hasOlder: boolean
+  /** Whether the newest message is visible. */
+  isAtEnd: boolean
+  scrollToEnd: () => void
+  onScroll: () => void
+}
+
+/** `focusSortKey` is the message to show first: a search result or the first unread message. */
+export function useMessageWindow(
+  chat: string,
+  scroller: RefObject<HTMLElement | null>,
+  focusSortKey?: number,
+): MessageWindow {
+  const roost = useRoost()
+  const [range, setRange] = useState<WindowRange>({ limit: PAGE_SIZE, before: Infinity })
+  const [isAtEnd, setAtEnd] = useState(true)
+  const messages = useMessages(chat, range.limit, range.before)
+  const scrollTarget = useRef(focusSortKey)
+  const wantsEnd = useRef(false)
+  const isLoadingNewer = useRef(false)
+  const hasOlder = messages !== undefined && messages.length >= range.limit
+  const saveAnchor = useScrollAnchor(scroller, range.before === Infinity)
+
+  const loadOlder = (): void => {
+    if (!hasOlder || !messages) return
+    const dropped = range.limit >= RENDERED_MAX ? messages.at(-PAGE_SIZE) : undefined
+    setRange(
+      dropped
+        ? { ...range, before: dropped.sortKey }
+        : { ...range, limit: range.limit + PAGE_SIZE },
+    )
+  }
+  const loadNewer = async (): Promise<void> => {
+    if (range.before === Infinity || !messages || isLoadingNewer.current) return
+    isLoadingNewer.current = true
+    // The new range must overlap the rendered one, or no message is left to anchor the scroll
+    // position.
+    const next = await roost.getMessagesFrom(
+      chat,
+      Math.min(range.before, (messages.at(-1)?.sortKey ?? Infinity) + 1),
+      PAGE_SIZE,
+    )
+    const last = next.at(-1)
+    setRange({
+      limit: Math.min(messages.length + PAGE_SIZE, RENDERED_MAX),
+      before: last && next.length === PAGE_SIZE ? last.sortKey + 1 : Infinity,
+    })
+    isLoadingNewer.current = false
+  }
+  const checkScrollPosition = (): void => {
+    const element = scroller.current
+    // On small screens a panel can hide the conversation, which then appears to be near both ends.
+    if (!element?.clientHeight) return
+    // The newest message is at offset 0; older ones have negative offsets.
+    const fromEnd = -element.scrollTop
+    setAtEnd(range.before === Infinity && fromEnd < AT_END_DISTANCE_PX)
+    if (element.scrollHeight - element.clientHeight - fromEnd < PREFETCH_DISTANCE_PX) loadOlder()
+    if (fromEnd < PREFETCH_DISTANCE_PX) void loadNewer()
+  }
+  // A page of messages may not fill the viewport.
+  // biome-ignore lint/correctness/useExhaustiveDependencies: runs once per loaded page
+  useEffect(checkScrollPosition, [messages])
+
+  useEffect(() => {
+    if (focusSortKey === undefined) return
+    scrollTarget.current = focusSortKey
+    wantsEnd.current = false
+    void roost.getMessagesFrom(chat, focusSortKey, PAGE_SIZE / 2).then((next) => {
+      const last = next.at(-1)
+      setRange({
+        limit: PAGE_SIZE,
+        before: last && next.length === PAGE_SIZE / 2 ? last.sortKey + 1 : Infinity,
+      })
+    })
+  }, [roost, chat, focusSortKey])
+  useLayoutEffect(() => {
+    const found =
+      scrollTarget.current !== undefined &&
+      scroller.current?.querySelector(`[data-sort-key="${scrollTarget.current}"]`)
+    if (!found) return
+    scrollTarget.current = undefined
+    // `scrollIntoView` would also scroll the host page of the element.
+    const centerOf = (box: DOMRect): number => box.top + box.height / 2
+    if (wantsEnd.current) scroller.current?.scrollTo(0, 0)
+    else
+      scroller.current?.scrollBy(
+        0,
+        centerOf(found.getBoundingClientRect()) -
+          centerOf(scroller.current.getBoundingClientRect()),
+      )
+    wantsEnd.current = false
+    saveAnchor()
+  })
+
+  const scrollToEnd = useCallback(() => {
+    void roost.getMessages(chat, 1).then(([newest]) => {
+      scrollTarget.current = newest?.sortKey
+      wantsEnd.current = true
+      setRange({ limit: PAGE_SIZE, before: Infinity })
+    })
+  }, [roost, chat])
+  const onScroll = (): void => {
+    saveAnchor()
+    checkScrollPosition()
+  }
+  return { messages, hasOlder, isAtEnd, scrollToEnd, onScroll }
+}
+
+/**
+ * Keeps the middle message in place as others are added or removed, and returns a function that
+ * records that anchor. At the end of a chat there is no anchor, so the view follows new messages.
+ */
+function useScrollAnchor(scroller: RefObject<HTMLElement | null>, hasEnd: boolean): () => void {
+  const anchor = useRef<{ sortKey: string; top: number }>(undefined)
+  const saveAnchor = useCallback(() => {
+    anchor.current = undefined
+    const element = scroller.current
+    if (!element || (hasEnd && element.scrollTop > -AT_END_DISTANCE_PX)) return
+    const { top, height } = element.getBoundingClientRect()
+    const messages = [...element.querySelectorAll<HTMLElement>('[data-sort-key]')]
+    const middle = messages.find(
+      (message) => message.getBoundingClientRect().bottom > top + height / 2,
+    )
+    if (middle)
+      anchor.current = {
+        sortKey: middle.dataset.sortKey ?? '',
+        top: middle.getBoundingClientRect().top,
+      }
+  }, [scroller, hasEnd])
+  useLayoutEffect(() => {
+    const before = anchor.current
+    const message = before && scroller.current?.querySelector(`[data-sort-key="${before.sortKey}"]`)
+    if (!message) return
+    const moved = message.getBoundingClientRect().top - before.top
+    if (Math.abs(moved) > 1) scroller.current?.scrollBy({ top: moved })
+  })
+  return saveAnchor
+}

@@ -1,0 +1,50 @@
+import { type RefObject, use, useEffect, useState } from 'react'
+import type { ChatView } from 'roost-client'
+import { OnScreenContext, useRoost } from '../hooks'
+import { closeNotifications } from '../notifications'
+
+/**
+ * Marks the chat as read when the user opens it, and afterwards whenever its newest message is
+ * visible. Nothing is marked while the tab is in the background or a panel covers the conversation.
+ */
+export function useReadReceipts(
+  chat: ChatView,
+  view: RefObject<HTMLElement | null>,
+  isAtEnd: boolean,
+): void {
+  const roost = useRoost()
+  const [lastWhenOpened] = useState(chat.lastSortKey)
+  const isVisible = useIsDisplayed(view) && (!IS_ELEMENT || use(OnScreenContext))
+  const shouldMark =
+    chat.unread > 0 &&
+    !chat.isMessageRequest &&
+    isVisible &&
+    (isAtEnd || chat.lastSortKey === lastWhenOpened)
+  const { id } = chat
+  useEffect(() => {
+    if (!shouldMark) return
+    const mark = (): void => {
+      if (document.hidden || !document.hasFocus()) return
+      void roost.markRead(id)
+      void closeNotifications(id)
+    }
+    mark()
+    // Browsers fire these two in either order when the user returns to the tab.
+    addEventListener('focus', mark)
+    document.addEventListener('visibilitychange', mark)
+    return () => {
+      removeEventListener('focus', mark)
+      document.removeEventListener('visibilitychange', mark)
+    }
+  }, [roost, id, shouldMark])
+}
+
+function useIsDisplayed(element: RefObject<HTMLElement | null>): boolean {
+  const [isDisplayed, setDisplayed] = useState(false)
+  useEffect(() => {
+    const observer = new ResizeObserver(() => setDisplayed(Boolean(element.current?.clientHeight)))
+    if (element.current) observer.observe(element.current)
+    return () => observer.disconnect()
+  }, [element])
+  return isDisplayed
+}

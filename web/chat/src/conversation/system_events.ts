@@ -1,0 +1,52 @@
+/** Text for system events: group changes, account changes and missing messages. */
+
+import type { Content, MessageView, Roost } from 'roost-client'
+import { displayName } from '../display_names'
+import { useQuery } from '../hooks'
+import { language, strings } from '../i18n'
+
+export const isSystemEvent = ({ type }: Content): boolean =>
+  type === 'group' || type === 'account' || type === 'gap'
+
+/**
+ * A new member, and likewise the group's creator, gets an individual notice before the more
+ * detailed one for the whole group.
+ */
+export function isSupersededBy({ content }: MessageView, next: MessageView | undefined): boolean {
+  if (content.type !== 'group' || next?.content.type !== 'group') return false
+  const { by, added } = next.content.change
+  return (
+    content.change.added.length > 0 &&
+    added.length > 0 &&
+    content.change.added.every((user) => user === by || added.includes(user))
+  )
+}
+
+export function useSystemEventText(message: MessageView): string | undefined {
+  return useQuery(`${message.chat} ${message.sortKey}`, (roost) => systemEventText(roost, message))
+}
+
+async function systemEventText(roost: Roost, { content }: MessageView): Promise<string> {
+  if (content.type === 'gap') return content.isRollback ? strings.rollback : strings.gap
+  if (content.type === 'account')
+    return strings.accountChanges[content.change.type](content.change.device)
+  if (content.type !== 'group') return ''
+  const me = roost.account?.user
+  const name = async (id: string): Promise<string> =>
+    id === me ? strings.you : displayName(id, (await roost.getChat(id)).profile)
+  const { by, added, removed, name: title, onlyAdminsPost } = content.change
+  const author = await name(by)
+  // List this user first.
+  const list = async (ids: string[]): Promise<string> =>
+    new Intl.ListFormat(language).format(
+      await Promise.all(ids.toSorted((a, b) => Number(b === me) - Number(a === me)).map(name)),
+    )
+  const others = added.filter((id) => id !== by)
+  if (removed.length === 1 && removed[0] === by) return strings.left(author)
+  if (removed.length > 0) return strings.removed(author, await list(removed))
+  if (others.length > 0) return strings.added(author, await list(others))
+  if (added.length > 0) return strings.joined(author)
+  if (onlyAdminsPost !== undefined)
+    return onlyAdminsPost ? strings.restrictedPosts(author) : strings.allowedPosts(author)
+  return title ? strings.renamedGroup(author, title) : strings.changedGroup(author)
+}

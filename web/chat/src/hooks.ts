@@ -1,0 +1,201 @@
+/** React context and hooks for the SDK client. */
+
+import { createContext, use, useEffect, useState, useSyncExternalStore } from 'react'
+import {
+  type ChatView,
+  type ConnectionState,
+  type GroupRole,
+  isGroup,
+  type MessageView,
+  needsConsent,
+  type Roost,
+  type RoostEvent,
+  ServerError,
+} from 'roost-client'
+
+export const RoostContext = createContext<Roost | undefined>(undefined)
+
+/** False while the host page hides the element or has scrolled it out of view. */
+export const OnScreenContext = /* @__PURE__ */ createContext(true)
+
+export function useRoost(): Roost {
+  const roost = use(RoostContext)
+  if (!roost) throw new Error('useRoost must be used inside RoostContext')
+  return roost
+}
+
+export function useConnection(): ConnectionState {
+  const roost = useRoost()
+  return useSyncExternalStore(
+    (onChange) => roost.subscribe((event) => event.type === 'connection' && onChange()),
+    () => roost.connection,
+  )
+}
+
+/**
+ * Returns the result of `fetchValue`, which reads from the store or the server. It is refetched
+ * after each event that matches `isAffectedBy`, and on reconnect after a failure. `key` identifies
+ * the query; when it changes, the old value is dropped immediately.
+ */
+export function useQuery<Value>(
+  key: string,
+  fetchValue: (roost: Roost, abort: AbortSignal) => Promise<Value>,
+  isAffectedBy: (event: RoostEvent) => boolean = (event) => event.type === 'changed',
+): Value | undefined {
+  const roost = useRoost()
+  const [result, setResult] = useState<{ key: string; value: Value }>()
+  // biome-ignore lint/correctness/useExhaustiveDependencies: `key` stands in for both callbacks
+  useEffect(() => {
+    const abort = new AbortController()
+    let isFetching = false
+    let isStale = false
+    let hasFailed = false
+    const load = async (): Promise<void> => {
+      isStale = true
+      if (isFetching) return
+      isFetching = true
+      while (isStale && !abort.signal.aborted) {
+        isStale = false
+        hasFailed = false
+        try {
+          const value = await fetchValue(roost, abort.signal)
+          if (!abort.signal.aborted) setResult({ key, value })
+        } catch (error) {
+          hasFailed = true
+          if (!(error instanceof ServerError)) console.error(error)
+        }
+      }
+      isFetching = false
+    }
+    void load()
+    const unsubscribe = roost.subscribe((event) => {
+      const isBackOnline = hasFailed && event.type === 'connection' && event.state.type === 'online'
+      if (isBackOnline || isAffectedBy(event)) void load()
+    })
+    return () => {
+      abort.abort()
+      unsubscribe()
+    }
+  }, [roost, key])
+  return result?.key === key ? result.value : undefined
+}
+
+export const useChats = (): ChatView[] | undefined => useQuery('chats', (roost) => roost.getChats())
+
+export function useChat(id: string): ChatView | undefined {
+  return useQuery(id, (roost) => roost.getChat(id), affectsChat(id))
+}
+
+export function useMessage(chat: string, sortKey: number): MessageView | undefined {
+  const message = useQuery(
+    `${chat} ${sortKey}`,
+    async (roost) => (await roost.getMessagesFrom(chat, sortKey, 1))[0],
+    affectsChat(chat),
+  )
+  return message?.sortKey === sortKey ? message : undefined
+}
+
+/** Fetches a group's members. Empty for a direct chat and for a group that this user has left. */
+export function useMembers(chat: string): { user: string; role: GroupRole }[] | undefined {
+  const fetchValue = async (roost: Roost) =>
+    isGroup(chat) && !(await roost.getChat(chat)).hasLeft
+      ? (await roost.accounts.getGroup({ group: chat })).members
+      : []
+  return useQuery(chat, fetchValue, affectsChat(chat))
+}
+
+/**
+ * Returns the last `limit` messages before the sort key `before`. The previous result is kept while
+ * a new one loads.
+ */
+export function useMessages(
+  chat: string,
+  limit: number,
+  before: number,
+): MessageView[] | undefined {
+  const key = `${chat} ${limit} ${before}`
+  const [last, setLast] = useState<{ chat: string; messages: MessageView[] }>()
+  const messages = useQuery(
+    key,
+    (roost) => roost.getMessages(chat, limit, before),
+    affectsChat(chat),
+  )
+  useEffect(() => {
+    if (messages) setLast({ chat, messages })
+  }, [chat, messages])
+  return messages ?? (last?.chat === chat ? last.messages : undefined)
+}
+
+/**
+ * Adds the account's groups to a device that has just signed in. If that fails, each group appears
+ * with its next message. A group that is new to this device becomes a message request.
+ */
+export async function syncGroups(roost: Roost): Promise<void> {
+  // Read the store first, so that a group joined in the meantime is not marked as left.
+  const known = new Set(
+    (await roost.getChats())
+      .filter(({ id, hasLeft }) => isGroup(id) && !hasLeft)
+      .map(({ id }) => id),
+  )
+  const joined = new Set((await roost.accounts.listGroups({})).groups.map(({ group }) => group))
+  for (const id of known) if (!joined.has(id)) await roost.updateChat(id, { hasLeft: true })
+  for (const group of joined) {
+    // The element logs in on every page load and must not query each group every time.
+    if (IS_ELEMENT && known.has(group)) continue
+    const { onlyAdminsPost } = await roost.accounts.getGroup({ group })
+    const { lastSortKey, isMessageRequest } = await roost.getChat(group)
+    roost.refreshProfile(group)
+    const isUnknown =
+      needsConsent(group) && lastSortKey === undefined && isMessageRequest === undefined
+    await roost.updateChat(group, {
+      hasLeft: false,
+      onlyAdminsPost,
+      ...(isUnknown && { isMessageRequest: true }),
+    })
+  }
+}
+
+export const affectsChat =
+  (chat: string) =>
+  (event: RoostEvent): boolean =>
+    event.type === 'changed' && event.chats.includes(chat)
+
+/**
+ * Blocks or unblocks a user. Declining a message request archives its chat, so unblocking
+ * unarchives it.
+ */
+export async function setBlocked(roost: Roost, user: string, isBlocked: boolean): Promise<void> {
+  await roost.setBlocked(user, isBlocked)
+  if (!isBlocked && (await roost.getChat(user)).isArchived)
+    await roost.updateChat(user, { isArchived: false })
+}
+
+/** Returns the typing user by chat. Entries time out, because the stop notification may be lost. */
+export function useTyping(): ReadonlyMap<string, string> {
+  const roost = useRoost()
+  const [typing, setTyping] = useState(new Map<string, string>())
+  useEffect(() => {
+    const timers = new Map<string, ReturnType<typeof setTimeout>>()
+    const stop = (chat: string): void =>
+      setTyping((previous) => new Map([...previous].filter(([id]) => id !== chat)))
+    const unsubscribe = roost.subscribe((event) => {
+      if (event.type === 'changed') event.chats.forEach(stop)
+      if (event.type !== 'typing') return
+      const { chat, by, isTyping } = event
+      clearTimeout(timers.get(chat))
+      if (!isTyping) return stop(chat)
+      setTyping((previous) => new Map(previous).set(chat, by))
+      timers.set(
+        chat,
+        setTimeout(() => stop(chat), TYPING_TIMEOUT_MS),
+      )
+    })
+    return () => {
+      unsubscribe()
+      timers.forEach(clearTimeout)
+    }
+  }, [roost])
+  return typing
+}
+
+const TYPING_TIMEOUT_MS = 8_000

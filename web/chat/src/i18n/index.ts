@@ -1,0 +1,112 @@
+/** Selects the UI language and formats dates and sizes. */
+
+import { de } from './de'
+import { en, type Strings } from './en'
+
+const LANGUAGES: Record<string, Strings> = { en, de }
+
+export const language =
+  navigator.languages.map((tag) => tag.slice(0, 2)).find((tag) => tag in LANGUAGES) ?? 'en'
+
+export const strings: Strings = LANGUAGES[language] ?? en
+
+/** Sets the document's language and text direction. */
+export function setDocumentLanguage(): void {
+  document.documentElement.lang = language
+  document.documentElement.dir =
+    new URLSearchParams(location.search).get('dir') ?? strings.direction
+}
+
+/**
+ * A formatter keeps the time zone it was created in, so it is recreated when the UTC offset
+ * changes.
+ */
+function formatter(
+  locale: string | undefined,
+  options: Intl.DateTimeFormatOptions,
+): { format: (ms: number) => string } {
+  let cached: { offset: number; formatter: Intl.DateTimeFormat } | undefined
+  return {
+    format(ms) {
+      const offset = new Date().getTimezoneOffset()
+      if (cached?.offset !== offset)
+        cached = { offset, formatter: new Intl.DateTimeFormat(locale, options) }
+      return cached.formatter.format(ms)
+    },
+  }
+}
+
+const time = formatter(undefined, { timeStyle: 'short' })
+const weekday = formatter(language, { weekday: 'short' })
+const longWeekday = formatter(language, { weekday: 'long' })
+const date = formatter(language, { day: 'numeric', month: 'short' })
+const longDate = formatter(language, { day: 'numeric', month: 'long' })
+const year = formatter(language, { day: 'numeric', month: 'long', year: 'numeric' })
+
+/** Returns local midnight of the day that contains `ms`. */
+export const startOfDay = (ms: number): number => new Date(ms).setHours(0, 0, 0, 0)
+
+/**
+ * Returns the number of calendar days before today. Rounded, because daylight saving time changes a
+ * day's length.
+ */
+const daysAgo = (ms: number): number =>
+  Math.round((startOfDay(Date.now()) - startOfDay(ms)) / 86_400_000)
+
+export const formatTime = (ms: number): string => time.format(ms)
+
+/** Formats a timestamp for the chat list. */
+export function formatListTime(ms: number): string {
+  const days = daysAgo(ms)
+  if (days <= 0) return formatTime(ms)
+  if (days < 7) return weekday.format(ms)
+  return date.format(ms)
+}
+
+/** Formats a day separator. */
+export function formatDay(ms: number): string {
+  const days = daysAgo(ms)
+  if (days <= 0) return strings.today
+  if (days === 1) return strings.yesterday
+  if (days < 7) return longWeekday.format(ms)
+  return new Date(ms).getFullYear() === new Date().getFullYear()
+    ? longDate.format(ms)
+    : year.format(ms)
+}
+
+const UNITS = ['kilobyte', 'megabyte', 'gigabyte'] as const
+
+/** Formats a size, such as "1.2 MB". */
+export const formatBytes = (bytes: number): string => formatAmount(bytes, unitIndex(bytes))
+
+/** Formats transfer progress, such as "3 of 12 MB". */
+export function formatProgress(done: number, bytes: number): string {
+  const unit = unitIndex(bytes)
+  return strings.progress(
+    new Intl.NumberFormat(language).format(Math.round(done / 1000 ** (unit + 1))),
+    formatAmount(bytes, unit),
+  )
+}
+
+const unitIndex = (bytes: number): 0 | 1 | 2 => (bytes < 1e6 ? 0 : bytes < 1e9 ? 1 : 2)
+
+function formatAmount(bytes: number, unit: 0 | 1 | 2): string {
+  const value = bytes / 1000 ** (unit + 1)
+  const maximumFractionDigits = value < 10 && unit > 0 ? 1 : 0
+  return new Intl.NumberFormat(language, {
+    style: 'unit',
+    unit: UNITS[unit],
+    maximumFractionDigits,
+  }).format(Math.max(1, value))
+}
+
+/** Formats a delay as "in 5 minutes", rounded up. */
+export function formatRelativeTime(ms: number): string {
+  const [unit, unitMs] =
+    ms <= 90_000
+      ? (['second', 1_000] as const)
+      : ms <= 5_400_000
+        ? (['minute', 60_000] as const)
+        : (['hour', 3_600_000] as const)
+  return new Intl.RelativeTimeFormat(language).format(Math.ceil(ms / unitMs), unit)
+}

@@ -1,0 +1,114 @@
+/** The info panel of a user or group, with the chat's settings. */
+
+import type { ReactNode } from 'react'
+import { type ChatView, isGroup } from 'roost-client'
+import { Avatar } from '../components/avatar'
+import { Icon } from '../components/icon'
+import { ErrorMessage, Panel, Row, useAsyncAction } from '../components/panel'
+import {
+  displayName,
+  fullUserLabel,
+  isDirectChat,
+  isOfficial,
+  isTrusted,
+  shortName,
+} from '../display_names'
+import { setBlocked, useChat, useRoost } from '../hooks'
+import { strings } from '../i18n'
+import { chatPath } from '../routes'
+import { GroupInfo } from './group'
+
+export function ChatInfo({ chat }: { chat: string }): ReactNode {
+  const view = useChat(chat)
+  if (!view) return null
+  if (isDirectChat(chat)) return <UserInfo chat={view} />
+  const settings = <ChatSettings chat={view} />
+  if (isGroup(chat)) return <GroupInfo chat={view}>{settings}</GroupInfo>
+  return (
+    <Panel title={strings.chatInfo} backTo={chatPath(chat)}>
+      {settings}
+    </Panel>
+  )
+}
+
+function UserInfo({ chat }: { chat: ChatView }): ReactNode {
+  const roost = useRoost()
+  const action = useAsyncAction()
+  const { id, profile } = chat
+  const isBlocked = profile?.isBlocked ?? false
+  const toggleBlocked = (): void => action.run(() => setBlocked(roost, id, !isBlocked))
+  const togglePresence = (): void =>
+    action.run(() => roost.setPresenceShared(id, !profile?.isSubscriber))
+  const name = displayName(id, profile)
+  return (
+    <Panel title={strings.chatInfo} backTo={chatPath(id)}>
+      <div className="profile">
+        <Avatar id={id} profile={profile} />
+        <h2 dir="auto">{name}</h2>
+        <p>
+          {isOfficial(id, profile) ? strings.officialAccountHint : <bdi>{fullUserLabel(id)}</bdi>}
+        </p>
+        {!isTrusted(id, profile) && <p>{strings.notInContacts}</p>}
+      </div>
+      <ChatSettings chat={chat} />
+      <ErrorMessage text={action.error} />
+      {profile?.isSubscriber !== undefined && (
+        <ul className="rows">
+          <li>
+            <label className="row">
+              <span className="icon-tile">
+                <Icon name="eye" />
+              </span>
+              <span>
+                <b>{strings.showOnline}</b>
+                <small>{strings.showOnlineHint(shortName(id, profile))}</small>
+              </span>
+              <input
+                className="switch"
+                type="checkbox"
+                // biome-ignore lint/a11y/useAriaPropsForRole: a checkbox exposes its checked state
+                role="switch"
+                checked={profile.isSubscriber}
+                disabled={action.isBusy || !(profile.isSubscriber || profile.isPendingIn)}
+                onChange={togglePresence}
+              />
+            </label>
+          </li>
+        </ul>
+      )}
+      <ul className="rows">
+        <Row
+          icon="block"
+          name={isBlocked ? strings.unblock : strings.block}
+          isDestructive={!isBlocked}
+          onPress={toggleBlocked}
+        />
+      </ul>
+    </Panel>
+  )
+}
+
+/** Per-device chat settings: pin, mute and archive. */
+function ChatSettings({ chat }: { chat: ChatView }): ReactNode {
+  const roost = useRoost()
+  const { id, isPinned, isMuted, isArchived } = chat
+  return (
+    <ul className="rows">
+      <Row
+        icon="pin"
+        name={isPinned ? strings.unpin : strings.pinChat}
+        onPress={() => void roost.updateChat(id, { isPinned: !isPinned })}
+      />
+      <Row
+        icon={isMuted ? 'bell' : 'mute'}
+        name={isMuted ? strings.unmute : strings.mute}
+        onPress={() => void roost.updateChat(id, { isMuted: !isMuted })}
+      />
+      <Row
+        icon="archive"
+        name={isArchived ? strings.unarchive : strings.archive}
+        onPress={() => void roost.updateChat(id, { isArchived: !isArchived })}
+      />
+    </ul>
+  )
+}

@@ -1,0 +1,95 @@
+/** Panel for forwarding a message to other chats. */
+
+import { type ReactNode, useState } from 'react'
+import { isImage, type MessageView, prepareImage, type Roost, SYSTEM_CHAT } from 'roost-client'
+import { hueFor, useDisplayName } from '../components/avatar'
+import { IconButton } from '../components/icon'
+import { ErrorMessage, Panel, useAsyncAction } from '../components/panel'
+import { useThumbnailUrl } from '../components/thumbnail_url'
+import { displayName } from '../display_names'
+import { previewText } from '../excerpt'
+import { useChats, useMessage, useRoost } from '../hooks'
+import { strings } from '../i18n'
+import { chatPath, navigateBack, replaceRoute } from '../routes'
+import { ChatPicker } from './new_chat'
+
+export function ForwardPanel({ chat, sortKey }: { chat: string; sortKey: number }): ReactNode {
+  const roost = useRoost()
+  const action = useAsyncAction()
+  const [selected, setSelected] = useState<string[]>([])
+  const chats =
+    useChats()?.filter(
+      ({ id, hasLeft, isMessageRequest, profile, lastSortKey }) =>
+        id !== SYSTEM_CHAT &&
+        !hasLeft &&
+        !isMessageRequest &&
+        !profile?.isBlocked &&
+        lastSortKey !== undefined,
+    ) ?? []
+  const message = useMessage(chat, sortKey)
+  const author = useDisplayName(message?.author ?? chat)
+  const thumbnail = useThumbnailUrl(
+    message?.content.type === 'file' ? message.content.file.thumbnail : undefined,
+  )
+  const canForward = message?.content.type === 'text' || message?.content.type === 'file'
+  const submit = (): void =>
+    action.run(async () => {
+      if (!message) return
+      for (const id of selected) await forward(roost, message, id)
+      if (selected.length === 1) replaceRoute(chatPath(selected[0] ?? chat))
+      else navigateBack(chatPath(chat))
+    })
+  const names = chats
+    .filter(({ id }) => selected.includes(id))
+    .map(({ id, profile }) => displayName(id, profile))
+  const footer = (
+    <>
+      <p className="truncate">{names.join(', ')}</p>
+      <IconButton
+        icon="send"
+        variant="primary"
+        label={strings.send}
+        isDisabled={!canForward || action.isBusy || selected.length === 0}
+        onPress={submit}
+      />
+    </>
+  )
+  return (
+    <Panel title={strings.forwardTo} backTo={chatPath(chat)} footer={footer}>
+      {message && (
+        <span
+          className={thumbnail ? 'quote has-thumbnail' : 'quote'}
+          style={{ '--hue': hueFor(message.author) } as object}
+        >
+          <b dir="auto">{message.isOwn ? strings.you : author}</b>
+          <span className="truncate" dir="auto">
+            {canForward ? previewText(message.content) : <i>{strings.deleted}</i>}
+          </span>
+          {thumbnail && <img src={thumbnail} alt="" />}
+        </span>
+      )}
+      <ErrorMessage text={action.error} />
+      <ChatPicker chats={chats} selected={selected} onChange={setSelected} />
+    </Panel>
+  )
+}
+
+async function forward(roost: Roost, message: MessageView, to: string): Promise<void> {
+  const { content } = message
+  if (content.type === 'text') return roost.send(to, content.text)
+  const file = await roost.getFile(message)
+  if (content.type !== 'file' || !file) return
+  const { width, height } = content.file
+  // The user has not seen an image's file name, and its thumbnail may not match its content.
+  const name = isImage(content.file) ? file.type.replace('/', '.') : content.file.name
+  const thumbnail = isImage(content.file) ? (await prepareImage(file))?.thumbnail : undefined
+  return roost.send(to, {
+    type: 'file',
+    content: file,
+    name,
+    thumbnail,
+    width,
+    height,
+    text: content.text,
+  })
+}

@@ -1,0 +1,144 @@
+/** Routing. The route lives in the URL hash, so the back button and reloads work. */
+
+import { useSyncExternalStore } from 'react'
+import { isGroup } from 'roost-client'
+
+export type Route =
+  | { type: 'chats'; isArchive: boolean }
+  /** `focusSortKey` identifies a message to scroll to. */
+  | { type: 'chat'; chat: string; focusSortKey?: number }
+  | { type: 'info'; chat: string }
+  | { type: 'panel'; panel: PanelName }
+  | { type: 'signIn' }
+  | { type: 'forward' | 'receipts' | 'image'; chat: string; sortKey: number }
+  | { type: 'join'; group: string; code: string; name: string }
+
+const PANEL_NAMES = [
+  'new',
+  'group',
+  'settings',
+  'devices',
+  'link',
+  'lock',
+  'blocked',
+  'delete',
+] as const
+
+export type PanelName = (typeof PANEL_NAMES)[number]
+
+export const chatPath = (chat: string, focusSortKey?: number): string =>
+  `#chat/${encodeURIComponent(chat)}${focusSortKey === undefined ? '' : `/${focusSortKey}`}`
+export const chatInfoPath = (chat: string): string => `#info/${encodeURIComponent(chat)}`
+export const forwardPath = (chat: string, sortKey: number): string =>
+  `#forward/${encodeURIComponent(chat)}/${sortKey}`
+export const receiptsPath = (chat: string, sortKey: number): string =>
+  `#receipts/${encodeURIComponent(chat)}/${sortKey}`
+export const imagePath = (chat: string, sortKey: number): string =>
+  `#image/${encodeURIComponent(chat)}/${sortKey}`
+export const joinPath = (group: string, code: string, name: string): string =>
+  `#join/${group}/${code}/${encodeURIComponent(name).replace(/[.!'()*~]/g, (character) => `%${character.charCodeAt(0).toString(16)}`)}`
+export const SIGN_IN_PATH = '#sign-in'
+export const panelPath = (panel: PanelName): string => `#${panel}`
+
+/**
+ * Returns the URL in the QR code for linking a device. The fragment is never sent to the server.
+ */
+export const deviceLinkUrl = (user: string, code: string): string =>
+  `${location.origin}${location.pathname}#add/${user}/${code}`
+
+/** Returns the user and code if this page was opened through a device link URL. */
+export function parseDeviceLink(): { user: string; code: string } | undefined {
+  const [name, user, code] = location.hash.slice(1).split('/').map(safeDecode)
+  return name === 'add' && user && code ? { user, code } : undefined
+}
+
+/** The element keeps its route here, because it must not change the host page's URL. */
+let elementHash = '#'
+const listeners = new Set<() => void>()
+
+export function navigate(path: string): void {
+  if (IS_ELEMENT) {
+    elementHash = path
+    for (const listener of listeners) listener()
+  } else location.hash = path
+}
+
+/** Scrolls to a message, even if the route already points to it and the user has scrolled away. */
+export function navigateToMessage(chat: string, sortKey?: number): void {
+  const path = chatPath(chat, sortKey)
+  if (path !== (IS_ELEMENT ? elementHash : location.hash)) {
+    navigate(path)
+    return
+  }
+  replaceRoute(chatPath(chat))
+  setTimeout(() => replaceRoute(path), 50)
+}
+
+/** Navigates without adding a history entry, for example after a form is submitted. */
+export function replaceRoute(path: string): void {
+  if (IS_ELEMENT) navigate(path)
+  else location.replace(path)
+}
+
+/**
+ * Uses the browser's history if the user came from `path`, so that the app's and the browser's back
+ * buttons do not undo each other.
+ */
+export function navigateBack(path: string): void {
+  if (IS_ELEMENT) {
+    navigate(path)
+    return
+  }
+  const previousUrl =
+    globalThis.navigation?.entries()[(navigation.currentEntry?.index ?? 0) - 1]?.url
+  if (previousUrl && (new URL(previousUrl).hash || '#') === path) history.back()
+  else replaceRoute(path)
+}
+
+export function useRoute(): Route {
+  const hash = useSyncExternalStore(IS_ELEMENT ? subscribeToElementHash : subscribeToHash, () =>
+    IS_ELEMENT ? elementHash : location.hash,
+  )
+  return parseRoute(hash)
+}
+
+function subscribeToHash(onChange: () => void): () => void {
+  addEventListener('hashchange', onChange)
+  return () => removeEventListener('hashchange', onChange)
+}
+
+function subscribeToElementHash(onChange: () => void): () => void {
+  listeners.add(onChange)
+  return () => listeners.delete(onChange)
+}
+
+/** A link may be truncated in the middle of an escape sequence. */
+function safeDecode(part: string): string {
+  try {
+    return decodeURIComponent(part)
+  } catch {
+    return ''
+  }
+}
+
+/** Anyone can send a link, so arbitrary text must not become a chat title. */
+const CHAT_ID = /^(\+\d{7,15}|~?[a-z][a-z0-9._-]{0,63})$/
+
+function parseRoute(hash: string): Route {
+  const [name = '', first = '', second = '', third = ''] = hash.slice(1).split('/').map(safeDecode)
+  const isChat = CHAT_ID.test(first)
+  if (name === 'chat' && isChat)
+    return { type: 'chat', chat: first, focusSortKey: Number(second) || undefined }
+  if (name === 'info' && isChat) return { type: 'info', chat: first }
+  if (
+    (name === 'forward' || name === 'receipts' || name === 'image') &&
+    isChat &&
+    /^\d+$/.test(second)
+  )
+    return { type: name, chat: first, sortKey: Number(second) }
+  if (name === 'join' && isChat && isGroup(first))
+    return { type: 'join', group: first, code: second, name: third.slice(0, 128) }
+  if (name === 'sign-in' || name === 'add') return { type: 'signIn' }
+  const panel = PANEL_NAMES.find((panel) => panel === name)
+  return panel ? { type: 'panel', panel } : { type: 'chats', isArchive: name === 'archive' }
+}

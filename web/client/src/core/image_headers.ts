@@ -1,0 +1,110 @@
+/**
+ * Image header parsing. A small file can decode to gigabytes, so no image from another user reaches
+ * a decoder until its real dimensions are known. The declared MIME type and dimensions are ignored,
+ * as they are by browsers.
+ */
+
+import { imageDimensionsFromData } from 'image-dimensions'
+
+/**
+ * Maximum pixel count of a displayed image, and of a thumbnail or avatar. A decoded pixel takes 4
+ * bytes.
+ */
+export const PIXELS_MAX = { image: 25_000_000, thumbnail: 1024 * 1024 }
+
+/**
+ * MIME types that are displayed as images. AVIF is excluded because its header does not limit its
+ * frames.
+ */
+export const IMAGE_TYPES = ['image/jpeg', 'image/png', 'image/gif', 'image/webp']
+
+export interface ImageHeader {
+  /** One of `IMAGE_TYPES`. */
+  type: string
+  width: number
+  height: number
+}
+
+/** Returns the header of an image, or `undefined` if it is malformed, unsupported or too large. */
+export function readImageHeader(bytes: Uint8Array, pixelsMax: number): ImageHeader | undefined {
+  const { type: format, width = 0, height = 0 } = readDimensions(bytes) ?? {}
+  const type = `image/${format}`
+  if (!IMAGE_TYPES.includes(type) || width * height === 0 || width * height > pixelsMax)
+    return undefined
+  if (format === 'jpeg' && !hasRegularSegments(bytes)) return undefined
+  if (format === 'gif' && !framesFit(bytes, width, height)) return undefined
+  return { type, width, height }
+}
+
+/**
+ * Returns a copy of a thumbnail or avatar if it is safe to display. It is copied because decoded
+ * bytes are a view into their frame.
+ */
+export function safeThumbnail(bytes: Uint8Array): Uint8Array | undefined {
+  const type = readImageHeader(bytes, PIXELS_MAX.thumbnail)?.type
+  // Thousands of frames fit into a few kilobytes.
+  const isAnimated =
+    type === 'image/gif' ||
+    (type === 'image/png' && hasChunk(bytes, 'acTL')) ||
+    (type === 'image/webp' && hasChunk(bytes, 'ANIM'))
+  return type && !isAnimated ? new Uint8Array(bytes) : undefined
+}
+
+/**
+ * Returns `name` with an extension that matches the image type. A valid image can also be a script,
+ * and its name is not displayed.
+ */
+export function imageName(name: string, type: string): string {
+  const extension = type === 'image/jpeg' ? 'jpg' : type.slice('image/'.length)
+  const declared = name.toLowerCase().replace(/\.jpeg$/, '.jpg')
+  return declared.endsWith(`.${extension}`) ? name : `${name}.${extension}`
+}
+
+const hasChunk = (bytes: Uint8Array, chunk: string): boolean =>
+  bytes.some((_, offset) =>
+    [0, 1, 2, 3].every((index) => bytes[offset + index] === chunk.charCodeAt(index)),
+  )
+
+function readDimensions(bytes: Uint8Array): ReturnType<typeof imageDimensionsFromData> {
+  try {
+    return imageDimensionsFromData(bytes)
+  } catch {
+    // An exception would abort the message's transaction.
+    return undefined
+  }
+}
+
+/**
+ * Parsers skip garbage and markers without a length differently, which could hide the real frame
+ * header (ITU-T T.81, annex B).
+ */
+function hasRegularSegments(bytes: Uint8Array): boolean {
+  for (let offset = 2; bytes[offset] === 0xff; ) {
+    const [marker = 0, high = 0, low = 0] = bytes.subarray(offset + 1, offset + 4)
+    if (marker < 0xc0 || (marker >= 0xd0 && marker <= 0xda)) return false
+    if (marker <= 0xc2) return true
+    offset += marker === 0xff ? 1 : 2 + high * 256 + low
+  }
+  return false
+}
+
+/** Browsers enlarge a GIF to its frames (GIF89a, sections 18 to 20). */
+function framesFit(bytes: Uint8Array, width: number, height: number): boolean {
+  const byte = (offset: number): number => bytes[offset] ?? 0
+  const word = (offset: number): number => byte(offset) + 256 * byte(offset + 1)
+  const colorTable = (flags: number): number => (flags & 0x80 ? 6 << (flags & 7) : 0)
+  let offset = 13 + colorTable(byte(10))
+  while (offset < bytes.length && byte(offset) !== 0x3b) {
+    if (byte(offset) === 0x21) offset += 2
+    else if (
+      byte(offset) !== 0x2c ||
+      word(offset + 1) + word(offset + 5) > width ||
+      word(offset + 3) + word(offset + 7) > height
+    )
+      return false
+    else offset += 11 + colorTable(byte(offset + 9))
+    while (byte(offset) > 0) offset += 1 + byte(offset)
+    offset += 1
+  }
+  return true
+}

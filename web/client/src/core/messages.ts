@@ -1,0 +1,209 @@
+/**
+ * Stored messages: sort keys, lookup by message ref, and revisions (reactions, edits and
+ * deletions).
+ */
+
+import { Relation } from '../gen/roost/v1/messaging_pb.js'
+import { deleteFile } from './files.js'
+import type { Cursor } from './session.js'
+import {
+  type Chat,
+  getMetadata,
+  isGroup,
+  type Message,
+  type ReadTransaction,
+  type RelatesTo,
+  type Revision,
+  type WriteTransaction,
+} from './store.js'
+
+const PAGE_SIZE = 100
+/** The longest emoji has 15 code units. Longer reactions are ignored. */
+const EMOJI_LENGTH_MAX = 32
+/**
+ * Pictographs, keycaps, flags and their modifiers (Unicode TS #51). Reactions show no author, so
+ * they must not carry text.
+ */
+const EMOJI =
+  // biome-ignore lint/suspicious/noMisleadingCharacterClass: matches single code points on purpose
+  /^\p{Regional_Indicator}{2}$|^(?:[\d#*]\ufe0f?\u20e3|[\p{Extended_Pictographic}\p{Emoji_Modifier}\u200d\ufe0f\u{e0020}-\u{e007f}])*$/u
+
+/** Returns the stored chat, or a new one that is not stored yet. */
+export async function getOrCreateChat(
+  tx: ReadTransaction,
+  id: string,
+  nowMs: number,
+): Promise<Chat> {
+  return (await tx.get('chats', id)) ?? { id, timestampMs: nowMs, unread: 0 }
+}
+
+/**
+ * Returns the sort key for a chat's next message. Keys are in microseconds, so that several tabs
+ * can write concurrently.
+ */
+export function nextSortKey(chat: Chat, nowMs: number): number {
+  // The messages that these keys refer to may have been deleted.
+  const usedKeys = [
+    chat.lastSortKey,
+    chat.lastIncoming?.sortKey,
+    chat.handledUpTo,
+    chat.lastRevisionKey,
+  ]
+  return Math.max(nowMs * 1000, ...usedKeys.map((sortKey) => (sortKey ?? 0) + 1))
+}
+
+/** Iterates over a chat's messages, newest first, reading pages lazily. */
+export async function* newestFirst(
+  tx: ReadTransaction,
+  chat: string,
+): AsyncGenerator<Message, void> {
+  for (let last = Infinity; ; ) {
+    const page = await tx.scan('messages', {
+      first: [chat],
+      last: [chat, last],
+      reverse: true,
+      limit: PAGE_SIZE,
+    })
+    yield* page
+    const oldest = page[PAGE_SIZE - 1]
+    if (!oldest) return
+    last = oldest.sortKey - 1
+  }
+}
+
+/** Deletes a message on this device only. */
+export async function deleteMessage(
+  tx: WriteTransaction,
+  id: string,
+  sortKey: number,
+): Promise<void> {
+  const message = await tx.get('messages', [id, sortKey])
+  if (!message) return
+  await deleteFile(tx, message)
+  tx.delete('outbox', [id, sortKey])
+  tx.delete('messages', [id, sortKey])
+  if (message.messageRef)
+    tx.delete('messageRefs', messageRefKey(id, message.isOwn, message.messageRef))
+  const chat = await tx.get('chats', id)
+  if (chat?.lastSortKey !== sortKey) return
+  const { value: last } = await newestFirst(tx, id).next()
+  tx.put('chats', { ...chat, lastSortKey: last?.sortKey })
+}
+
+/** Indexes a stored message by its ref and applies any revisions that were waiting for it. */
+export async function indexMessageRef(
+  tx: WriteTransaction,
+  { chat, sortKey, isOwn }: Message,
+  messageRef: Cursor,
+): Promise<void> {
+  const existing = await tx.get('messageRefs', messageRefKey(chat, isOwn, messageRef))
+  tx.put('messageRefs', { chat, side: sideOf(chat, isOwn), ...messageRef, sortKey })
+  for (const revision of existing?.pendingRevisions ?? [])
+    await applyRevision(tx, chat, sortKey, revision)
+}
+
+/** Handles an incoming reaction, edit or deletion. */
+export async function handleRevision(
+  tx: WriteTransaction,
+  chat: string,
+  me: string,
+  relatesTo: RelatesTo,
+  revision: Revision,
+): Promise<void> {
+  const isOwn = relatesTo.author === me
+  const messageRef = await resolveIncarnation(tx, chat, isOwn, relatesTo.messageRef)
+  const existing = await tx.get('messageRefs', messageRefKey(chat, isOwn, messageRef))
+  if (existing?.sortKey !== undefined) return applyRevision(tx, chat, existing.sortKey, revision)
+  // A reaction to an outgoing message can arrive before that message's send response.
+  const [pending] = await tx.scan('outbox', { first: [chat], last: [chat, Infinity], limit: 1 })
+  if (!isOwn || !pending) return
+  const others = (existing?.pendingRevisions ?? []).filter(
+    ({ by, relation }) => by !== revision.by || relation !== revision.relation,
+  )
+  tx.put('messageRefs', {
+    chat,
+    side: sideOf(chat, isOwn),
+    ...messageRef,
+    pendingRevisions: [...others, revision],
+  })
+}
+
+/** Applies a revision to a stored message, if its sender is allowed to make it. */
+export async function applyRevision(
+  tx: WriteTransaction,
+  chat: string,
+  sortKey: number,
+  { relation, by, text }: Revision,
+): Promise<void> {
+  const message = await tx.get('messages', [chat, sortKey])
+  if (!message || message.content.type === 'deleted') return
+  const { content, author } = message
+  if (relation === Relation.REACTION && text.length <= EMOJI_LENGTH_MAX && EMOJI.test(text)) {
+    const { [by]: _, ...others } = message.reactions ?? {}
+    tx.put('messages', { ...message, reactions: text ? { ...others, [by]: text } : others })
+  } else if (relation === Relation.EDIT && by === author) {
+    tx.put('messages', {
+      ...message,
+      content: content.type === 'file' ? { ...content, text } : { type: 'text', text },
+      isEdited: true,
+    })
+  } else if (relation === Relation.DELETION && (by === author || isGroup(chat))) {
+    // In a group, the server has already checked that the sender is the author or an admin.
+    await deleteFile(tx, message)
+    const isBySelf = by === (await getMetadata(tx, 'account'))?.user
+    tx.put('messages', {
+      ...message,
+      content: { type: 'deleted', isBySelf },
+      reactions: undefined,
+      reply: undefined,
+    })
+  }
+}
+
+/** Returns the message that a reference points to. */
+export async function findReferenced(
+  tx: ReadTransaction,
+  chat: string,
+  me: string,
+  relatesTo: RelatesTo,
+): Promise<Message | undefined> {
+  const isOwn = relatesTo.author === me
+  const messageRef = await tx.get(
+    'messageRefs',
+    messageRefKey(chat, isOwn, await resolveIncarnation(tx, chat, isOwn, relatesTo.messageRef)),
+  )
+  return messageRef?.sortKey === undefined
+    ? undefined
+    : tx.get('messages', [chat, messageRef.sortKey])
+}
+
+/** Returns the primary key of a `messageRefs` row. */
+export function messageRefKey(
+  chat: string,
+  isOwn: boolean,
+  { incarnation, seq }: Cursor,
+): (string | number)[] {
+  return [chat, sideOf(chat, isOwn), incarnation, seq]
+}
+
+/** In a reference, incarnation 0 means the current incarnation. */
+async function resolveIncarnation(
+  tx: ReadTransaction,
+  chat: string,
+  isOwn: boolean,
+  messageRef: Cursor,
+): Promise<Cursor> {
+  if (messageRef.incarnation !== 0) return messageRef
+  const side = sideOf(chat, isOwn)
+  const [last] = await tx.scan('messageRefs', {
+    first: [chat, side],
+    last: [chat, side, Infinity],
+    reverse: true,
+    limit: 1,
+  })
+  return { ...messageRef, incarnation: last?.incarnation ?? 0 }
+}
+
+function sideOf(chat: string, isOwn: boolean): 0 | 1 {
+  return isOwn && !isGroup(chat) ? 1 : 0
+}

@@ -1,0 +1,232 @@
+/**
+ * Delivery status of outgoing messages. A status never regresses and never exceeds what the server
+ * reported.
+ *
+ * A receipt can arrive before the response or copy that assigns a message its ref, so receipts are
+ * both applied to stored messages and kept as ranges for later ones. See docs/PROTOCOL.md for the
+ * rules.
+ */
+
+import {
+  Kind,
+  type Range,
+  type Receipt,
+  type Receipts,
+  Status,
+} from '../gen/roost/v1/messaging_pb.js'
+import { messageRefKey, newestFirst } from './messages.js'
+import type { Cursor } from './session.js'
+import type {
+  DeliveryStatus,
+  Message,
+  ReadTransaction,
+  ReceiptRange,
+  ReceiptType,
+  WriteTransaction,
+} from './store.js'
+
+const RECEIPT_TYPES: Partial<Record<Status, ReceiptType>> = {
+  [Status.DELIVERED]: 'delivered',
+  [Status.READ]: 'read',
+  [Status.EXPIRED]: 'expired',
+}
+
+/** Allowed status transitions. A delivered message stays delivered even if the server loses it. */
+const TRANSITIONS: Partial<Record<DeliveryStatus['type'], ReceiptType[]>> = {
+  accepted: ['delivered', 'read', 'expired'],
+  delivered: ['read'],
+}
+
+/** Stores receipts and returns the ids of the chats that changed. */
+export async function applyReceipts(
+  tx: WriteTransaction,
+  { receipts, missedUpTo }: Receipts,
+): Promise<string[]> {
+  const chats = missedUpTo > 0n ? await queryPendingStatuses(tx) : []
+  for (const receipt of receipts) await applyReceipt(tx, receipt)
+  return [...chats, ...receipts.map(({ peer }) => peer)]
+}
+
+/**
+ * Computes the status of the message at `messageRef` from the server's response and any earlier
+ * receipts.
+ */
+export async function resolveStatus(
+  tx: ReadTransaction,
+  { chat, status }: Message,
+  messageRef: Cursor,
+  serverStatus: Status,
+): Promise<DeliveryStatus> {
+  let current = nextStatus(
+    status && status.type !== 'queued' && status.type !== 'unknown' ? status : { type: 'accepted' },
+    RECEIPT_TYPES[serverStatus],
+  )
+  // Watermarks do not apply to expired messages, so check `expired` first.
+  for (const receiptType of ['expired', 'read', 'delivered'] as const) {
+    const key = [chat, messageRef.incarnation, receiptType]
+    const [receiptRange] = await tx.scan('receiptRanges', {
+      first: [...key, messageRef.seq],
+      last: [...key, Infinity],
+      limit: 1,
+    })
+    if (receiptRange && receiptRange.first <= messageRef.seq)
+      current = nextStatus(current, receiptType)
+  }
+  return current
+}
+
+/** Advances the status of an outgoing message, unless that would be a regression. */
+export function advanceStatus(
+  tx: WriteTransaction,
+  message: Message,
+  receiptType: ReceiptType,
+): void {
+  if (message.status)
+    tx.put('messages', {
+      ...message,
+      status: nextStatus(message.status, receiptType),
+      isStatusUnknown: undefined,
+    })
+}
+
+/**
+ * Queues a status query for a message. The server responds only to the device that sent the
+ * message.
+ */
+export function enqueueStatusQuery(
+  tx: WriteTransaction,
+  { chat, sortKey, id, messageRef, sentAtMs }: Message,
+): void {
+  if (!messageRef || sentAtMs === undefined) return
+  tx.put('outbox', {
+    sortKey,
+    id,
+    to: chat,
+    kind: Kind.UNSPECIFIED,
+    body: new Uint8Array(),
+    sentAtMs,
+    statusOf: messageRef,
+  })
+}
+
+async function applyReceipt(
+  tx: WriteTransaction,
+  { peer, incarnation, status, ranges, upToSeq, lost }: Receipt,
+): Promise<void> {
+  const receiptType = RECEIPT_TYPES[status]
+  if (!receiptType) return
+  const queue = { chat: peer, incarnation: Number(incarnation) }
+  for (const range of ranges)
+    await applyRange(tx, { ...queue, receiptType, ...toNumberRange(range) })
+  if (upToSeq === 0n) return
+  const delivered = Math.max(
+    await getWatermark(tx, { ...queue, receiptType: 'delivered' }),
+    await getWatermark(tx, { ...queue, receiptType: 'read' }),
+  )
+  for (const { first, last } of lost.map(toNumberRange)) {
+    if (last > delivered)
+      await applyRange(tx, {
+        ...queue,
+        receiptType: 'expired',
+        first: Math.max(first, delivered + 1),
+        last,
+      })
+  }
+  await applyWatermark(tx, { ...queue, receiptType, first: 0, last: Number(upToSeq) }, lost)
+}
+
+async function applyRange(tx: WriteTransaction, receiptRange: ReceiptRange): Promise<void> {
+  const messages = await messagesInRange(tx, receiptRange)
+  for (const message of messages) advanceStatus(tx, message, receiptRange.receiptType)
+  if (messages.length <= receiptRange.last - receiptRange.first)
+    tx.put('receiptRanges', receiptRange)
+}
+
+async function applyWatermark(
+  tx: WriteTransaction,
+  receiptRange: ReceiptRange,
+  lost: Range[],
+): Promise<void> {
+  const before = await getWatermark(tx, receiptRange)
+  if (receiptRange.last <= before) return
+  const isLost = (seq = 0): boolean => lost.some(({ first, last }) => first <= seq && seq <= last)
+  for (const message of await messagesInRange(tx, { ...receiptRange, first: before + 1 })) {
+    if (!message.isStatusUnknown && !isLost(message.messageRef?.seq))
+      advanceStatus(tx, message, receiptRange.receiptType)
+  }
+  // The watermark replaces the ranges below it, so it is always the first range of its type.
+  const key = [receiptRange.chat, receiptRange.incarnation, receiptRange.receiptType]
+  for (const { last } of await tx.scan('receiptRanges', {
+    first: key,
+    last: [...key, receiptRange.last],
+  }))
+    tx.delete('receiptRanges', [...key, last])
+  tx.put('receiptRanges', receiptRange)
+}
+
+async function getWatermark(
+  tx: ReadTransaction,
+  { chat, incarnation, receiptType }: Omit<ReceiptRange, 'first' | 'last'>,
+): Promise<number> {
+  const key = [chat, incarnation, receiptType]
+  const [receiptRange] = await tx.scan('receiptRanges', {
+    first: key,
+    last: [...key, Infinity],
+    limit: 1,
+  })
+  return receiptRange?.first === 0 ? receiptRange.last : 0
+}
+
+/**
+ * Returns this user's stored messages in a range. A message that is resent after a restore no
+ * longer has its old ref.
+ */
+async function messagesInRange(
+  tx: ReadTransaction,
+  { chat, incarnation, first, last }: ReceiptRange,
+): Promise<Message[]> {
+  const key = (seq: number) => messageRefKey(chat, true, { incarnation, seq })
+  const refs = await tx.scan('messageRefs', { first: key(first), last: key(last) })
+  const messages = refs.map(async ({ sortKey, seq }) => {
+    const message = sortKey === undefined ? undefined : await tx.get('messages', [chat, sortKey])
+    const isInRange =
+      message?.isOwn &&
+      message.messageRef?.incarnation === incarnation &&
+      message.messageRef.seq === seq
+    return isInRange && !(await isQueuedForResend(tx, message)) ? [message] : []
+  })
+  return (await Promise.all(messages)).flat()
+}
+
+/**
+ * Handles missed receipts, after which an accepted message may have expired. Queues a status query
+ * for each message whose status is not final, and returns the ids of their chats.
+ */
+async function queryPendingStatuses(tx: WriteTransaction): Promise<string[]> {
+  const chats = new Set<string>()
+  for (const { id: to } of await tx.scan('chats')) {
+    for await (const message of newestFirst(tx, to)) {
+      const { status } = message
+      if (!status || !TRANSITIONS[status.type] || (await isQueuedForResend(tx, message))) continue
+      if (status.type === 'accepted') tx.put('messages', { ...message, isStatusUnknown: true })
+      enqueueStatusQuery(tx, message)
+      chats.add(to)
+    }
+  }
+  return [...chats]
+}
+
+async function isQueuedForResend(
+  tx: ReadTransaction,
+  { chat, sortKey }: Message,
+): Promise<boolean> {
+  return (await tx.get('outbox', [chat, sortKey]))?.isResend === true
+}
+
+function nextStatus(status: DeliveryStatus, receiptType: ReceiptType | undefined): DeliveryStatus {
+  return receiptType && TRANSITIONS[status.type]?.includes(receiptType)
+    ? { type: receiptType }
+    : status
+}
+
+const toNumberRange = ({ first, last }: Range) => ({ first: Number(first), last: Number(last) })

@@ -1,0 +1,177 @@
+/**
+ * Resends what a cluster lost when it was restored from a backup.
+ *
+ * Messages keep their ids and send times, so the server deduplicates those that the backup contains
+ * and recipients deduplicate the rest. Bodies are rebuilt from the current state of the chat, so
+ * edited or deleted text is never resent.
+ */
+
+import { Kind, Relation, type Welcome } from '../gen/roost/v1/messaging_pb.js'
+import { encodeBody } from './body.js'
+import { storeCursor } from './inbox.js'
+import { findReferenced } from './messages.js'
+import { fromWire } from './session.js'
+import {
+  type AcceptedMessage,
+  type Content,
+  getMetadata,
+  type KeyRange,
+  type OutboxRow,
+  PRIMARY_KEYS,
+  type ReadTransaction,
+  setMetadata,
+  type WriteTransaction,
+} from './store.js'
+
+/** Messages accepted up to this long before a backup are also resent, to allow for clock skew. */
+const CLOCK_SKEW_MARGIN_MS = 300_000
+
+/** Handles restores that this device has not seen yet. Returns whether there were any. */
+export async function applyWelcome(
+  tx: WriteTransaction,
+  me: string,
+  welcome: Welcome,
+): Promise<boolean> {
+  // A restore may have brought the device back.
+  tx.delete('metadata', 'isRemoved')
+  await pruneExpired(tx, welcome)
+  if (welcome.rewindTo)
+    await storeCursor(tx, await getMetadata(tx, 'cursor'), fromWire(welcome.rewindTo))
+  const known = (await getMetadata(tx, 'restores')) ?? []
+  const current = welcome.restores.map(({ id, backupMs }) => ({
+    id: String(id),
+    backupMs: Number(backupMs),
+  }))
+  // A known restore is missing if a later one went back to a backup that predates it.
+  const changed = [...difference(current, known), ...difference(known, current)]
+  if (changed.length === 0) return false
+  setMetadata(tx, 'restores', current)
+  // Its seq may belong to the lost history.
+  tx.delete('metadata', 'previousCursor')
+  // This is the first session with the restored cluster, so `restoredMs` is not needed: all
+  // responses so far came from the old one.
+  await resendSince(
+    tx,
+    me,
+    Math.min(...changed.map(({ backupMs }) => backupMs)) - CLOCK_SKEW_MARGIN_MS,
+  )
+  // New messages may get lower seqs than the old cluster's receipts cover.
+  for (const mark of await tx.scan('receiptRanges'))
+    tx.delete(
+      'receiptRanges',
+      PRIMARY_KEYS.receiptRanges.map((name) => mark[name]),
+    )
+  // The backup also lacks later read marks.
+  for (const chat of await tx.scan('chats')) tx.put('chats', { ...chat, readUpTo: undefined })
+  return true
+}
+
+/**
+ * Returns the outbox rows that can be sent now. References must use the latest ref of their target,
+ * so a chat blocks at a reference to a message that has no new ref yet. It also blocks at a file
+ * that is still uploading.
+ */
+export async function listSendable(
+  tx: ReadTransaction,
+  me: string,
+  range: KeyRange,
+): Promise<OutboxRow[]> {
+  const ready: OutboxRow[] = []
+  const blockedChats = new Set<string>()
+  const uploads = (await tx.scan('transfers', range)).filter(({ type }) => type === 'upload')
+  for (const queued of await tx.scan('outbox', range)) {
+    const { to, sortKey, relatesTo, statusOf } = queued
+    if (blockedChats.has(to)) continue
+    const target = relatesTo && (await findReferenced(tx, to, me, relatesTo))
+    const awaitsTarget =
+      target && target.sortKey < sortKey && (await tx.get('outbox', [to, target.sortKey]))?.isResend
+    const waitsForFile = uploads.some((upload) => upload.chat === to && upload.sortKey <= sortKey)
+    // Deletions and status queries have no position in the chat, so they need not wait for a new
+    // file.
+    const isRevision =
+      statusOf !== undefined || (relatesTo !== undefined && relatesTo.relation !== Relation.REPLY)
+    if (awaitsTarget || (waitsForFile && queued.isResend)) blockedChats.add(to)
+    else if (!waitsForFile || isRevision)
+      ready.push(
+        target?.messageRef && relatesTo
+          ? { ...queued, relatesTo: { ...relatesTo, messageRef: target.messageRef } }
+          : queued,
+      )
+  }
+  return ready
+}
+
+function difference<Restore extends { id: string }>(
+  restores: Restore[],
+  others: Restore[],
+): Restore[] {
+  return restores.filter(({ id }) => !others.some((other) => other.id === id))
+}
+
+/**
+ * Prunes rows that are past the server's dedup window. A resent message may then still wait in this
+ * device's queue, so dedup entries are kept for the maximum TTL longer.
+ */
+async function pruneExpired(
+  tx: WriteTransaction,
+  { serverTimeMs, dedupWindowMs, ttlMaxMs }: Welcome,
+): Promise<void> {
+  for (const row of await tx.scan('accepted', { last: [Number(serverTimeMs - dedupWindowMs)] })) {
+    tx.delete(
+      'accepted',
+      PRIMARY_KEYS.accepted.map((name) => row[name]),
+    )
+  }
+  for (const row of await tx.scan('dedup', {
+    last: [Number(serverTimeMs - dedupWindowMs - ttlMaxMs)],
+  })) {
+    tx.delete(
+      'dedup',
+      PRIMARY_KEYS.dedup.map((name) => row[name]),
+    )
+  }
+}
+
+async function resendSince(tx: WriteTransaction, me: string, sinceMs: number): Promise<void> {
+  const accepted = await tx.scan('accepted', { first: [sinceMs] })
+  const deleted = new Set<string | undefined>()
+  for (const { to, relatesTo } of [...accepted, ...(await tx.scan('outbox'))]) {
+    if (relatesTo?.relation === Relation.DELETION)
+      deleted.add((await findReferenced(tx, to, me, relatesTo))?.id)
+  }
+  for (const acceptance of accepted) {
+    const { acceptedAtMs: _, ...queued } = acceptance
+    const content = await currentContent(tx, me, acceptance)
+    // A deleted message is resent with an empty body if its deletion follows, because a group
+    // rejects the deletion of a ref that it has lost.
+    if (!content || (content.type === 'deleted' && !deleted.has(queued.id))) continue
+    tx.put('outbox', { ...queued, ...encodeBody(content), isResend: true })
+  }
+  // A message without a response may have lost its file too.
+  for (const { to, sortKey, kind, relatesTo } of await tx.scan('outbox')) {
+    if (kind === Kind.FILE)
+      tx.put('transfers', { chat: to, sortKey, type: 'upload', owner: me, relatesTo })
+  }
+}
+
+/**
+ * Returns the current content of an accepted message, or `undefined` if it has expired or if it or
+ * its target is no longer on this device.
+ */
+async function currentContent(
+  tx: ReadTransaction,
+  me: string,
+  { to, sortKey, id, relatesTo }: AcceptedMessage,
+): Promise<Content | undefined> {
+  if (!relatesTo || relatesTo.relation === Relation.REPLY) {
+    const message = await tx.get('messages', [to, sortKey])
+    return message?.id === id && message.status?.type !== 'expired' ? message.content : undefined
+  }
+  if (relatesTo.relation === Relation.DELETION) return { type: 'text', text: '' }
+  const { content, reactions } = (await findReferenced(tx, to, me, relatesTo)) ?? {}
+  if (!content || !('text' in content)) return undefined
+  return {
+    type: 'text',
+    text: relatesTo.relation === Relation.EDIT ? content.text : (reactions?.[me] ?? ''),
+  }
+}

@@ -1,0 +1,159 @@
+/**
+ * Fetches the names and avatars of users and groups, and refreshes stale contacts. Fetches are
+ * triggered by reads and batched.
+ */
+
+import { create } from '@bufbuild/protobuf'
+import { type AccountsClient, ServerError } from './accounts.js'
+import { safeThumbnail } from './core/image_headers.js'
+import { storeContact } from './core/inbox.js'
+import {
+  type CachedProfile,
+  isGroup,
+  isServiceAccount,
+  SYSTEM_CHAT,
+  type WriteTransaction,
+} from './core/store.js'
+import type { Profile } from './gen/roost/accounts/v1/accounts_pb.js'
+import { ContactSchema } from './gen/roost/v1/messaging_pb.js'
+
+/**
+ * Maximum age of a cached profile. Contacts announce their changes, and a new message refreshes its
+ * author.
+ */
+const AGE_MAX_MS = 60 * 60 * 1000
+/** Maximum number of profiles per request. */
+const BATCH_MAX = 100
+/** Minimum delay after a request that returned nothing. */
+const RETRY_DELAY_MS = 5_000
+
+export interface ProfileFetcherOptions {
+  accounts: AccountsClient
+  isOnline: () => boolean
+  /** Runs a write transaction and notifies all tabs that these chats changed. */
+  write: (chats: string[], fn: (tx: WriteTransaction) => Promise<void>) => Promise<unknown>
+}
+
+export class ProfileFetcher {
+  readonly #pending = new Set<string>()
+  #timer?: ReturnType<typeof setTimeout>
+  #isBusy = false
+  #needsContacts = false
+
+  constructor(private readonly options: ProfileFetcherOptions) {}
+
+  /** Schedules a fetch if the profile is missing or outdated. */
+  fetchIfStale(id: string, cached: CachedProfile | undefined): void {
+    if (
+      !id ||
+      id === SYSTEM_CHAT ||
+      (cached && !cached.isStale && Date.now() - cached.fetchedAtMs < AGE_MAX_MS)
+    )
+      return
+    if (cached?.isStale) this.#needsContacts = true
+    this.#pending.add(id)
+    this.schedule()
+  }
+
+  /** The timer batches the reads of one render into one request. */
+  schedule(delayMs = 0): void {
+    if (this.#isBusy || this.#pending.size === 0 || !this.options.isOnline()) return
+    this.#isBusy = true
+    this.#timer = setTimeout(() => void this.#run(), delayMs)
+  }
+
+  reset(): void {
+    clearTimeout(this.#timer)
+    this.#pending.clear()
+    this.#isBusy = false
+  }
+
+  async #run(): Promise<void> {
+    const ids = [...this.#pending].slice(0, BATCH_MAX)
+    let delayMs = RETRY_DELAY_MS
+    try {
+      if (this.#needsContacts) await this.#fetchContacts(ids)
+      const fetched = await this.#fetchProfiles(ids)
+      for (const id of fetched) this.#pending.delete(id)
+      if (fetched.length > 0) delayMs = 0
+    } catch (error) {
+      // The UI shows phone numbers in the meantime. The next read retries.
+      for (const id of ids) this.#pending.delete(id)
+      if (error instanceof ServerError) delayMs = Math.max(delayMs, error.retryAfterMs)
+      else console.error('Roost: failed to store profiles', error)
+    }
+    // Move the ids that are still missing to the back of the queue.
+    for (const id of ids) if (this.#pending.delete(id)) this.#pending.add(id)
+    this.#isBusy = false
+    this.schedule(delayMs)
+  }
+
+  /**
+   * A contact that a notice updated during the request is newer than the list and is left alone.
+   */
+  async #fetchContacts(chats: string[]): Promise<void> {
+    const { contacts } = await this.options.accounts.listContacts({})
+    const listed = new Map(contacts.map((contact) => [contact.user, contact]))
+    await this.options.write(chats, async (tx) => {
+      for (const { id, isStale } of await tx.scan('profiles')) {
+        if (isStale) await storeContact(tx, listed.get(id) ?? create(ContactSchema, { user: id }))
+      }
+    })
+    this.#needsContacts = false
+  }
+
+  /** Returns the ids for which the server returned a profile. */
+  async #fetchProfiles(users: string[]): Promise<string[]> {
+    const { profiles } = await this.options.accounts.getProfiles({ users })
+    const fresh = await Promise.all(
+      Object.entries(profiles).map(([id, profile]) => this.#toCachedProfile(id, profile)),
+    )
+    const ids = fresh.map(({ id }) => id)
+    await this.options.write(ids, async (tx) => {
+      let isRenamed = false
+      for (const profile of fresh) {
+        const cached = await tx.get('profiles', profile.id)
+        // Keep a group's name after this user has left it.
+        const name = profile.name || (isGroup(profile.id) && cached?.name) || ''
+        tx.put('profiles', { ...cached, ...profile, name })
+        isRenamed ||= name !== (cached?.name ?? '')
+      }
+      if (isRenamed) await markAmbiguousNames(tx)
+    })
+    return ids
+  }
+
+  async #toCachedProfile(id: string, { name, avatar }: Profile): Promise<CachedProfile> {
+    const group =
+      !name && isGroup(id)
+        ? await this.options.accounts.getGroup({ group: id }).catch(() => undefined)
+        : undefined
+    return { id, name: group?.name ?? name, avatar: safeThumbnail(avatar), fetchedAtMs: Date.now() }
+  }
+}
+
+/**
+ * Sets `isNameAmbiguous` on every profile whose name is also used by another contact or service
+ * account.
+ */
+export async function markAmbiguousNames(tx: WriteTransaction): Promise<void> {
+  const normalizedName = ({ id, name }: CachedProfile): string =>
+    (name || (isServiceAccount(id) ? id : ''))
+      .normalize('NFKD')
+      .toLowerCase()
+      .replace(/[^\p{L}\p{N}]/gu, '')
+  const profiles = (await tx.scan('profiles')).filter(
+    (profile) => !isGroup(profile.id) && normalizedName(profile),
+  )
+  // A stranger must not be able to make a contact's name ambiguous.
+  const isTrusted = ({ id, isContact, isSubscribed }: CachedProfile): boolean =>
+    isServiceAccount(id) || Boolean(isContact || isSubscribed)
+  const counts = new Map<string, number>()
+  for (const key of profiles.filter(isTrusted).map(normalizedName))
+    counts.set(key, (counts.get(key) ?? 0) + 1)
+  for (const profile of profiles) {
+    const isNameAmbiguous = (counts.get(normalizedName(profile)) ?? 0) > Number(isTrusted(profile))
+    if (isNameAmbiguous !== Boolean(profile.isNameAmbiguous))
+      tx.put('profiles', { ...profile, isNameAmbiguous })
+  }
+}

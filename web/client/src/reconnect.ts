@@ -1,0 +1,288 @@
+/**
+ * Keeps the leader tab connected to the cluster: reconnects with backoff and reports the connection
+ * state.
+ */
+
+import { create } from '@bufbuild/protobuf'
+import { Connection } from './connection.js'
+import {
+  type Account,
+  getMetadata,
+  isStoreFull,
+  type ReadTransaction,
+  type Store,
+  setMetadata,
+  type WriteTransaction,
+} from './core/store.js'
+import { FileTransfers } from './file_transfers.js'
+import {
+  Code,
+  type Epoch,
+  EpochSchema,
+  type Goodbye,
+  type Welcome,
+} from './gen/roost/v1/messaging_pb.js'
+import { type ConnectionState, LeadershipLostError, type TabMessage } from './tab_leader.js'
+
+/** Initial and maximum backoff between connection attempts. */
+const BACKOFF_MS = { first: 500, max: 30_000 }
+
+/**
+ * After this many failures, a node must respond to an HTTP probe before another WebSocket is
+ * opened.
+ */
+const PROBE_AFTER_FAILURES = 4
+const PROBE_TIMEOUT_MS = 5_000
+
+/**
+ * Firefox increasingly delays WebSockets to a host that keeps failing, by up to a minute (RFC 6455,
+ * section 7.2.3). HTTP requests are exempt.
+ */
+async function isReachable(node: string): Promise<boolean> {
+  const request = {
+    method: 'HEAD',
+    mode: 'no-cors',
+    cache: 'no-store',
+    signal: AbortSignal.timeout(PROBE_TIMEOUT_MS),
+  } as const
+  return fetch(`${node}/.well-known/host-meta`, request).then(
+    ({ status }) => status < 500,
+    () => false,
+  )
+}
+
+/** Whether a goodbye code means that the device was removed from its account. */
+export const isDeviceRemovedCode = (code: Code): boolean =>
+  code === Code.UNAUTHENTICATED || code === Code.REGISTERED_ELSEWHERE
+
+export interface ReconnectorOptions {
+  store: Store
+  account: Account
+  /** Base URLs of the cluster's nodes. */
+  nodes: string[]
+  /** Delivers a message to this tab and all others. */
+  broadcast: (message: TabMessage) => void
+  /** Aborted when another tab becomes the leader or the account changes. */
+  stopSignal: AbortSignal
+  connect: (url: string) => WebSocket
+  isBackground?: boolean
+}
+
+export class Reconnector {
+  readonly #options: ReconnectorOptions
+  readonly #transfers: FileTransfers
+  /**
+   * Random rather than a counter, because signing out clears the store and a counter would restart.
+   */
+  readonly #leaderToken = Math.random()
+  #hasClaimed = false
+  #nodes: string[]
+  #connection?: Connection
+  #state: ConnectionState = { type: 'connecting' }
+  /** Set if the last write failed. */
+  #storeError?: 'full' | 'storeFailed'
+  #epoch?: Epoch
+  #failures = 0
+  #retry?: () => void
+  #isPresent = false
+
+  constructor(options: ReconnectorOptions) {
+    this.#options = options
+    this.#nodes = [...options.nodes]
+    // A session with the lowest epoch never displaces another.
+    if (options.isBackground) this.#epoch = create(EpochSchema)
+    this.#transfers = new FileTransfers({
+      ...options,
+      write: (fn) => this.#write(fn),
+      onReady: (chat) => this.flushChat(chat),
+    })
+    options.stopSignal.addEventListener('abort', () => {
+      this.#connection?.close()
+      this.#retry?.()
+    })
+  }
+
+  /**
+   * Runs until another tab becomes the leader (returns false) or the server permanently rejects the
+   * device (returns true).
+   */
+  async run(): Promise<boolean> {
+    const { stopSignal } = this.#options
+    this.broadcastState()
+    while (!stopSignal.aborted) {
+      try {
+        const goodbye = await this.#connect()
+        // A tab that resumes from suspension finds its connection closed. It must not report that
+        // to the other tabs.
+        await this.#options.store.read((tx) => this.#assertLeader(tx))
+        if (await this.#handleGoodbye(goodbye)) return true
+        await this.#backOff(goodbye)
+      } catch (error) {
+        if (error instanceof LeadershipLostError || stopSignal.aborted) return false
+        console.error('Roost: failed to connect', error)
+        await this.#backOff()
+      }
+    }
+    return false
+  }
+
+  /** Sends a chat's pending messages, files and read mark. */
+  flushChat(chat: string): void {
+    if (this.#hasClaimed) void this.#transfers.schedule()
+    this.#connection?.flushChat(chat)
+    this.#retry?.()
+  }
+
+  /** Connects immediately, or pings the server if already connected. */
+  reconnect(): void {
+    if (this.#hasClaimed) void this.#transfers.schedule(true)
+    this.#connection?.sendBestEffort((session) => session.ping(Date.now()))
+    this.#retry?.()
+  }
+
+  /** Broadcasts the connection state to all tabs. */
+  broadcastState(state = this.#state): void {
+    this.#state = state
+    if (this.#options.stopSignal.aborted) return
+    this.#options.broadcast({
+      type: 'connection',
+      state: this.#storeError && state.type !== 'ended' ? { type: this.#storeError } : state,
+    })
+  }
+
+  sendTyping(chat: string, isTyping: boolean): void {
+    this.#connection?.sendBestEffort((session) => session.typing(chat, isTyping))
+  }
+
+  /** Publishes presence to subscribed contacts or, with `to`, requests that user's presence. */
+  sendPresence(isOnline: boolean, to?: string): void {
+    if (!to) this.#isPresent = isOnline
+    this.#connection?.sendBestEffort((session) => session.presence(isOnline, to))
+  }
+
+  /** Resolves when the connection closes, with the server's goodbye, if any. */
+  async #connect(): Promise<Goodbye | undefined> {
+    const { account, store, broadcast, stopSignal, connect } = this.#options
+    if (!this.#hasClaimed) await this.#claimLeadership()
+    const mustProbe = typeof document !== 'undefined' && this.#failures >= PROBE_AFTER_FAILURES
+    if (mustProbe && !(await isReachable(this.#nodes[0] ?? ''))) return undefined
+    const cursor = await store.read((tx) => getMetadata(tx, 'cursor'))
+    const seqsBeforeJumps = await store.read((tx) => getMetadata(tx, 'seqsBeforeJumps'))
+    if (stopSignal.aborted) return undefined
+    this.#connection = new Connection(
+      connect(`${this.#nodes[0]?.replace(/^http/, 'ws')}/session`),
+      {
+        store: { read: (fn) => store.read(fn), write: (fn) => this.#write(fn) },
+        login: { ...account, cursor, seqsBeforeJumps, epoch: this.#epoch },
+        broadcast,
+        onOpened: (welcome) => this.#handleOpened(welcome),
+        onTransfersChanged: () => void this.#transfers.schedule(),
+      },
+    )
+    return this.#connection.closed
+  }
+
+  /** Stores this tab's fencing token. */
+  async #claimLeadership(): Promise<void> {
+    const { account, stopSignal } = this.#options
+    await this.#monitoredWrite(async (tx) => {
+      const stored = await getMetadata(tx, 'account')
+      if (stopSignal.aborted || stored?.user !== account.user || stored.device !== account.device)
+        throw new LeadershipLostError()
+      setMetadata(tx, 'leaderToken', this.#leaderToken)
+    })
+    this.#hasClaimed = true
+    void this.#transfers.schedule()
+  }
+
+  #handleOpened({ epoch }: Welcome): void {
+    if (!this.#storeError) this.#failures = 0
+    this.#epoch ??= epoch
+    this.broadcastState({ type: 'online' })
+    if (this.#isPresent) this.sendPresence(true)
+  }
+
+  async #handleGoodbye(goodbye: Goodbye | undefined): Promise<boolean> {
+    if (!goodbye?.error || goodbye.error.retryable) return false
+    const { code } = goodbye.error
+    if (code === Code.DISPLACED && this.#options.isBackground) return false
+    if (code === Code.BAD_CURSOR) await this.#write(async (tx) => tx.delete('metadata', 'cursor'))
+    if (code === Code.BAD_CURSOR) return false
+    // Without this flag, a new tab merely accepts messages until it has connected, so a failed
+    // write is harmless.
+    if (isDeviceRemovedCode(code))
+      await this.#write(async (tx) => setMetadata(tx, 'isRemoved', true)).catch(console.warn)
+    this.broadcastState({ type: 'ended', code })
+    return true
+  }
+
+  /**
+   * Waits before the next attempt. Nodes are tried in this order: those that the server suggested,
+   * the others, and the one that just failed.
+   */
+  async #backOff(goodbye?: Goodbye): Promise<void> {
+    if (this.#options.stopSignal.aborted) return
+    this.broadcastState({ type: 'offline' })
+    this.#nodes = [
+      ...new Set([
+        ...(goodbye?.servers ?? []),
+        ...this.#nodes.slice(1),
+        ...this.#nodes.slice(0, 1),
+      ]),
+    ]
+    const backoffMs =
+      Math.min(BACKOFF_MS.first * 2 ** this.#failures++, BACKOFF_MS.max) * Math.random()
+    let timer: ReturnType<typeof setTimeout> | undefined
+    await new Promise<void>((resolve) => {
+      this.#retry = resolve
+      timer = setTimeout(resolve, Math.max(Number(goodbye?.afterMs ?? 0n), backoffMs))
+      // A state listener may have closed the client.
+      if (this.#options.stopSignal.aborted) resolve()
+    })
+    clearTimeout(timer)
+  }
+
+  /** Runs a write transaction that only the leader may make. */
+  #write<Result>(fn: (tx: WriteTransaction) => Promise<Result>): Promise<Result> {
+    return this.#monitoredWrite(async (tx) => {
+      await this.#assertLeader(tx)
+      return fn(tx)
+    })
+  }
+
+  async #assertLeader(tx: ReadTransaction): Promise<void> {
+    if ((await getMetadata(tx, 'leaderToken')) !== this.#leaderToken)
+      throw new LeadershipLostError()
+  }
+
+  /** Reports a store error from the first failed write until the next write that stores a row. */
+  async #monitoredWrite<Result>(fn: (tx: WriteTransaction) => Promise<Result>): Promise<Result> {
+    const { store, stopSignal } = this.#options
+    let hasPut = false
+    const trackPuts = (tx: WriteTransaction): WriteTransaction => ({
+      get: (table, key) => tx.get(table, key),
+      scan: (table, range) => tx.scan(table, range),
+      delete: (table, key) => tx.delete(table, key),
+      put: (table, row) => {
+        hasPut = true
+        tx.put(table, row)
+      },
+    })
+    try {
+      const result = await store.write((tx) => fn(trackPuts(tx)))
+      if (hasPut) this.#setStoreError(undefined)
+      return result
+    } catch (error) {
+      if (error instanceof LeadershipLostError || stopSignal.aborted)
+        throw new LeadershipLostError()
+      this.#setStoreError(isStoreFull(error) ? 'full' : 'storeFailed')
+      throw error
+    }
+  }
+
+  #setStoreError(error: 'full' | 'storeFailed' | undefined): void {
+    if (this.#storeError === error) return
+    this.#storeError = error
+    this.broadcastState()
+  }
+}

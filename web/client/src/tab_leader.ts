@@ -1,0 +1,175 @@
+/**
+ * Leader election among tabs. All tabs of a browser share one device, and only the leader is
+ * connected.
+ *
+ * The leader is the holder of a Web Lock. When it closes, the next tab in the queue takes over. A
+ * visible tab steals the lock if the leader does not respond, for example because the browser
+ * suspended it. A suspended tab may resume later, so every write by a session also checks a fencing
+ * token in the store.
+ */
+
+/** A message between the tabs of one browser. */
+export type TabMessage =
+  /** These chats changed in the store. */
+  | { type: 'changed'; chats: string[] }
+  /** This chat may have messages or a read mark to send. */
+  | { type: 'flush'; chat: string }
+  /** A tab signed in or out. */
+  | { type: 'account' }
+  /** A new tab requests the connection state from the leader. */
+  | { type: 'opened' }
+  | { type: 'typing'; chat: string; by: string; isTyping: boolean }
+  /** Upload or download progress, from 0 to 1. */
+  | { type: 'progress'; chat: string; sortKey: number; fraction: number }
+  /** Asks the leader to send a typing notification. */
+  | { type: 'send-typing'; chat: string; isTyping: boolean }
+  /** Presence of one of another user's devices, as far as this user is allowed to see it. */
+  | { type: 'presence'; user: string; device: number; isOnline: boolean }
+  /**
+   * Asks the leader to send this user's presence. Without `to`, it goes to all subscribed contacts.
+   */
+  | { type: 'send-presence'; isOnline: boolean; to?: string }
+  /** A contact changed their name or avatar. */
+  | { type: 'profile'; user: string }
+  | { type: 'connection'; state: ConnectionState }
+  | { type: 'ping' }
+  | { type: 'pong' }
+
+/** State of the connection to the cluster. */
+export type ConnectionState =
+  | { type: 'offline' }
+  /** The first connection attempt. During later attempts the state is `offline`. */
+  | { type: 'connecting' }
+  | { type: 'online' }
+  /** The server permanently rejected the device. `code` is a protocol `Code`. */
+  | { type: 'ended'; code: number }
+  /** Storage is full, so no messages are received. */
+  | { type: 'full' }
+  /** The store is failing for another reason, so no messages are received. */
+  | { type: 'storeFailed' }
+
+/** Decides which tab holds the connection, and passes messages between tabs. */
+export interface LeaderElection {
+  /**
+   * Calls `fn` each time this tab becomes the leader. `fn` must return once `leadership` is
+   * aborted.
+   */
+  whileLeader(fn: (leadership: AbortSignal) => Promise<void>): void
+  broadcast(message: TabMessage): void
+  close(): void
+}
+
+/** Thrown when another tab has become the leader. */
+export class LeadershipLostError extends Error {
+  override name = 'LeadershipLostError'
+}
+
+/** Time that the leader has to respond to a ping. */
+const PING_TIMEOUT_MS = 2_000
+/**
+ * Interval at which a visible tab pings the leader. The browser may suspend a hidden leader at any
+ * time.
+ */
+const PING_INTERVAL_MS = 3_000
+/**
+ * Delay before a tab requests the lock again. WebKit rejects every request immediately while a page
+ * unloads.
+ */
+const REQUEUE_DELAY_MS = 250
+
+/**
+ * Creates the election for a tab or service worker. A service worker yields to any tab, and takes
+ * over only from suspended ones.
+ */
+export function tabLeaderElection(
+  name: string,
+  onMessage: (message: TabMessage) => void,
+): LeaderElection {
+  const isWorker = typeof document === 'undefined'
+  const channel = new BroadcastChannel(name)
+  const closed = new AbortController()
+  /** Set while this tab holds the lock. */
+  let heldLock: AbortController | undefined
+  let onPong: (() => void) | undefined
+  /**
+   * Set while Chromium has frozen this tab. It still receives channel messages but cannot finish
+   * any work, so it ignores pings and starts nothing that other tabs would wait for.
+   */
+  let deferred: TabMessage[] | undefined
+  const broadcast = (message: TabMessage): void => {
+    if (!closed.signal.aborted) channel.postMessage(message)
+  }
+  channel.onmessage = ({ data }: MessageEvent<TabMessage>) => {
+    if (deferred) return void (data.type !== 'ping' && deferred.push(data))
+    if (data.type === 'ping' && heldLock && !isWorker) broadcast({ type: 'pong' })
+    else if (data.type === 'pong') onPong?.()
+    else onMessage(data)
+  }
+  const resume = (): void => {
+    const messages = deferred ?? []
+    deferred = undefined
+    messages.forEach(onMessage)
+  }
+  const pingLeader = (): Promise<boolean> =>
+    new Promise((resolve) => {
+      setTimeout(() => resolve(false), PING_TIMEOUT_MS)
+      onPong = () => resolve(true)
+      broadcast({ type: 'ping' })
+    })
+  return {
+    whileLeader(fn) {
+      const holdLock = async (options: LockOptions): Promise<void> => {
+        const leadership = new AbortController()
+        // The request rejects when another tab steals the lock or this tab closes.
+        await navigator.locks
+          .request(name, options, () => {
+            heldLock = leadership
+            return fn(leadership.signal)
+          })
+          .catch(() => {})
+        leadership.abort()
+        if (heldLock === leadership) heldLock = undefined
+      }
+      const campaign = async (): Promise<void> => {
+        while (!closed.signal.aborted) {
+          await holdLock({ signal: closed.signal })
+          await new Promise((resolve) => setTimeout(resolve, REQUEUE_DELAY_MS))
+        }
+      }
+      let isChecking = false
+      const checkLeader = async (): Promise<void> => {
+        if (isChecking || heldLock || !(isWorker || document.visibilityState === 'visible')) return
+        isChecking = true
+        const isAlive = await pingLeader()
+        isChecking = false
+        if (!isAlive && !heldLock && !closed.signal.aborted) await holdLock({ steal: true })
+      }
+      void campaign()
+      void checkLeader()
+      if (isWorker) return
+      document.addEventListener('visibilitychange', () => void checkLeader(), {
+        signal: closed.signal,
+      })
+      document.addEventListener('freeze', () => (deferred = []), { signal: closed.signal })
+      document.addEventListener('resume', resume, { signal: closed.signal })
+      const timer = setInterval(() => void checkLeader(), PING_INTERVAL_MS)
+      closed.signal.addEventListener('abort', () => clearInterval(timer))
+    },
+    broadcast,
+    close() {
+      closed.abort()
+      heldLock?.abort()
+      channel.close()
+    },
+  }
+}
+
+/** Creates a trivial election for a process that has exclusive access to its store. */
+export function singleProcessElection(): LeaderElection {
+  const closed = new AbortController()
+  return {
+    whileLeader: (fn) => void fn(closed.signal),
+    broadcast: () => {},
+    close: () => closed.abort(),
+  }
+}

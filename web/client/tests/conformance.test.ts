@@ -1,0 +1,194 @@
+/**
+ * Runs the conformance suite in `proto/conformance.json`, which also documents the steps. The Rust
+ * client runs the same suite.
+ */
+
+import assert from 'node:assert/strict'
+import { test } from 'node:test'
+import table from '../../../proto/conformance.json' with { type: 'json' }
+import type { Roost } from '../src/client.js'
+import { getText } from '../src/core/body.js'
+import { SYSTEM_CHAT } from '../src/core/store.js'
+import { Code, type Send, Status } from '../src/gen/roost/v1/messaging_pb.js'
+import {
+  BOB,
+  entry,
+  MockServer,
+  type MockSocket,
+  messageRef,
+  signedUpStore,
+} from './mock_server.js'
+
+/** Maximum time that a send time may be ahead of the server's clock. */
+const AHEAD_MAX_MS = 300_000n
+
+const parseStatus = (arg = '') => Status[arg as keyof typeof Status]
+const parseError = (arg = '') => ({
+  code: Code[arg as keyof typeof Code],
+  retryable: Code[arg as keyof typeof Code] >= Code.OVERLOADED,
+})
+const parseSeqs = (args: string[]) => args.filter((arg) => /^\d+$/.test(arg)).map(BigInt)
+const parseRanges = (args: string[], name: string) =>
+  args
+    .map((arg) => arg.split(/[:-]/))
+    .flatMap(([prefix, first = '', last = '']) =>
+      prefix === name ? [{ first: BigInt(first), last: BigInt(last) }] : [],
+    )
+
+class ModelServer {
+  #timeMs = 9_000_000n
+  #revision = 0n
+  #acknowledged = { seq: 0n, revision: 0n }
+  /** Last attempt of each message, by name. */
+  readonly #lastAttempts = new Map<string, Send>()
+  /** Last accepted position, by producer id. */
+  readonly #producers = new Map<bigint, bigint>()
+  readonly #unreported = new Map<string, Status>()
+
+  constructor(
+    private readonly server: MockServer,
+    private readonly roost: Roost,
+    private socket: MockSocket,
+  ) {}
+
+  async step([verb, ...args]: string[]): Promise<void> {
+    const [name = '', arg, seq = ''] = args
+    switch (verb) {
+      case 'write':
+        for (const text of args) await this.roost.send(BOB, text)
+        return
+      case 'hear':
+        for (const [ahead, text] of args.entries()) await this.#expectSend(text, BigInt(ahead + 1))
+        return
+      case 'answer': {
+        const { id, to, producerId, position } = this.#last(name)
+        this.#producers.set(producerId, position)
+        return this.socket.emit({
+          case: 'send',
+          value: { id, to, status: parseStatus(arg), messageRef: messageRef(BigInt(seq)) },
+        })
+      }
+      case 'reject':
+        return this.#reject(this.#last(name), parseError(arg))
+      case 'cut':
+        return this.socket.onerror?.()
+      case 'goodbye':
+        return this.socket.emit({ case: 'goodbye', value: { error: parseError(name) } })
+      case 'welcome':
+        this.#timeMs = parseSeqs(args)[0] ?? this.#timeMs
+        this.socket = await this.server.welcome(this.#timeMs)
+        return
+      case 'entries': {
+        const own = parseRanges(args, 'own')
+        const skipped = [...parseRanges(args, 'skipped'), ...own]
+        return this.socket.emit({
+          case: 'entries',
+          value: { incarnation: 1n, entries: parseSeqs(args).map(entry), skipped, own },
+        })
+      }
+      case 'acknowledged':
+        while (this.#acknowledged.seq < BigInt(name)) assert.equal(await this.#serve(), undefined)
+        return
+      case 'receipt': {
+        const covers = {
+          upToSeq: parseSeqs(args)[0],
+          ranges: parseRanges(args, 'exactly'),
+          lost: parseRanges(args, 'lost'),
+        }
+        const receipt = {
+          revision: ++this.#revision,
+          peer: BOB,
+          status: parseStatus(name),
+          incarnation: 1n,
+          ...covers,
+        }
+        return this.socket.emit({ case: 'receipts', value: { receipts: [receipt] } })
+      }
+      case 'untold':
+        return void this.#unreported.set(this.#last(name).id, parseStatus(arg))
+      case 'missed':
+        return this.socket.emit({ case: 'receipts', value: { missedUpTo: ++this.#revision } })
+      default:
+        assert.fail(`unknown step: ${verb}`)
+    }
+  }
+
+  /** Frames are stored in order, so all of them are stored once a final receipt is acknowledged. */
+  async settle(): Promise<void> {
+    await this.step(['receipt', 'READ'])
+    while (this.#acknowledged.revision < this.#revision)
+      assert.equal(await this.#serve(), undefined)
+  }
+
+  async #expectSend(name: string, ahead: bigint): Promise<void> {
+    let send: Send | undefined
+    while (!send) send = await this.#serve()
+    const before = this.#lastAttempts.get(name) ?? send
+    const latestMs = this.#timeMs + AHEAD_MAX_MS
+    this.#lastAttempts.set(name, send)
+    assert.equal(new TextDecoder().decode(send.body), name)
+    assert.equal(send.position, (this.#producers.get(send.producerId) ?? 0n) + ahead)
+    assert.equal(send.id, before.id)
+    assert.ok(
+      send.sentAtMs <= latestMs &&
+        (send.sentAtMs === before.sentAtMs || before.sentAtMs > latestMs),
+    )
+  }
+
+  #reject({ id, to, producerId, position }: Send, error: ReturnType<typeof parseError>): void {
+    const expectedPosition =
+      error.code === Code.POSITION_GAP ? (this.#producers.get(producerId) ?? 0n) + 1n : 0n
+    if (error.code === Code.UNKNOWN_PRODUCER) this.#producers.delete(producerId)
+    else if (!error.retryable && error.code !== Code.INVALID)
+      this.#producers.set(producerId, position)
+    this.socket.emit({
+      case: 'send',
+      value: { id, to, status: Status.REJECTED, error: { ...error, expectedPosition } },
+    })
+  }
+
+  /** Reads one frame. Responds to acknowledgements and status queries, and returns messages. */
+  async #serve(): Promise<Send | undefined> {
+    const frame = await this.socket.received.next()
+    if (frame.case === 'receiptAck') this.#acknowledged.revision = frame.value.revision
+    if (frame.case === 'ack') {
+      this.#acknowledged.seq = frame.value.cursor?.seq ?? 0n
+      this.socket.emit({ case: 'ack', value: { cursor: frame.value.cursor } })
+    }
+    if (frame.case !== 'send') return undefined
+    const { id, to, statusOf } = frame.value
+    if (!statusOf) return frame.value
+    this.socket.emit({
+      case: 'send',
+      value: { id, to, status: this.#unreported.get(id) ?? Status.ACCEPTED, messageRef: statusOf },
+    })
+    return undefined
+  }
+
+  #last(name: string): Send {
+    return this.#lastAttempts.get(name) ?? assert.fail(`${name} was never sent`)
+  }
+}
+
+for (const { name, steps, sent = '', received = '', hasGap = false } of table.situations) {
+  test(name, { timeout: 30_000 }, async (test) => {
+    const server = new MockServer()
+    const roost = await server.open(test, await signedUpStore())
+    const model = new ModelServer(server, roost, await server.welcome())
+    for (const step of steps) await model.step(step.split(' '))
+    // The second round stores the responses to the first round's status queries.
+    await model.settle()
+    await model.settle()
+    const messages = await roost.getMessages(BOB, 100)
+    const statuses = messages.flatMap(({ status: sent }) =>
+      sent ? [sent.type === 'rejected' ? Code[sent.code] : sent.type.toUpperCase()] : [],
+    )
+    assert.equal(statuses.join(' '), sent)
+    assert.equal(
+      messages.flatMap(({ isOwn, content }) => (isOwn ? [] : [getText(content)])).join(' '),
+      received,
+    )
+    assert.equal((await roost.getMessages(SYSTEM_CHAT, 100)).length, Number(hasGap))
+    assert.equal(await roost.pendingCount(), 0)
+  })
+}

@@ -1,9 +1,0 @@
-/** Image files that are only a header. */
-
-export function png(width: number, height: number, bytes = 33): Uint8Array<ArrayBuffer> {
-  const file = Buffer.from(new Uint8Array(bytes).map((_, at) => at * 7))
-  file.write('89504e470d0a1a0a0000000d49484452', 'hex')
-  file.writeUInt32BE(width, 16)
-  file.writeUInt32BE(height, 20)
-  return new Uint8Array(file)
-}

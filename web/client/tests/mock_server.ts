@@ -1,0 +1,129 @@
+/** A mock server whose frames the test controls, and a client connected to it. */
+
+import { EventEmitter, once } from 'node:events'
+import type { TestContext } from 'node:test'
+import 'fake-indexeddb/auto'
+import { create, fromBinary, type MessageInitShape, toBinary } from '@bufbuild/protobuf'
+import { Roost, type RoostOptions } from '../src/client.js'
+import { type Store, setMetadata } from '../src/core/store.js'
+import {
+  type ClientFrame,
+  ClientFrameSchema,
+  Kind,
+  ServerFrameSchema,
+  WelcomeSchema,
+} from '../src/gen/roost/v1/messaging_pb.js'
+import { openIndexedDb } from '../src/indexeddb.js'
+import { singleProcessElection } from '../src/tab_leader.js'
+
+export const BOB = 'bob'
+export const account = { user: 'ann', device: 1, key: new Uint8Array(32), deviceName: 'browser' }
+
+export const messageRef = (seq: bigint) => ({ incarnation: 1n, seq })
+
+/** Returns a queue entry from Bob whose text is its seq. */
+export const entry = (seq: bigint) => ({
+  seq,
+  envelope: {
+    id: `${seq}`,
+    from: BOB,
+    kind: Kind.TEXT,
+    body: new TextEncoder().encode(`${seq}`),
+    sentAtMs: 9_000_000n,
+  },
+})
+
+/** A FIFO queue with an awaitable `next`. */
+class AsyncQueue<Item> {
+  readonly items: Item[] = []
+  readonly #events = new EventEmitter()
+
+  push(item: Item): void {
+    this.items.push(item)
+    this.#events.emit('item')
+  }
+
+  async next(): Promise<Item> {
+    while (this.items.length === 0) await once(this.#events, 'item')
+    return this.items.shift() as Item
+  }
+}
+
+/** A mock WebSocket. Like a socket on a dead network, it fires no event after `close`. */
+export class MockSocket {
+  readonly received = new AsyncQueue<ClientFrame['frame']>()
+  onopen?: () => void
+  onerror?: () => void
+  onmessage?: (event: { data: Uint8Array }) => void
+
+  constructor(readonly url: string) {}
+
+  send(bytes: Uint8Array): void {
+    const { frame } = fromBinary(ClientFrameSchema, bytes)
+    if (frame.case !== 'ping') this.received.push(frame)
+  }
+
+  close(): void {}
+
+  emit(frame: MessageInitShape<typeof ServerFrameSchema>['frame']): void {
+    this.onmessage?.({ data: toBinary(ServerFrameSchema, create(ServerFrameSchema, { frame })) })
+  }
+}
+
+export class MockServer {
+  readonly sockets = new AsyncQueue<MockSocket>()
+
+  /** Opens a client that is closed when the test ends. */
+  async open(test: TestContext, store: Store, options: Partial<RoostOptions> = {}): Promise<Roost> {
+    const connect = (url: string): WebSocket => {
+      const socket = new MockSocket(url)
+      this.sockets.push(socket)
+      return socket as unknown as WebSocket
+    }
+    const roost = await Roost.open({
+      nodes: ['http://one', 'http://two'],
+      leaderElection: singleProcessElection,
+      store,
+      connect,
+      ...options,
+    })
+    test.after(() => roost.close())
+    return roost
+  }
+
+  /** Accepts the next session and returns its socket and hello. */
+  async welcome(serverTimeMs = 9_000_000n, fields: MessageInitShape<typeof WelcomeSchema> = {}) {
+    const socket = await this.sockets.next()
+    socket.onopen?.()
+    const hello = await socket.received.next()
+    socket.emit({
+      case: 'welcome',
+      value: create(WelcomeSchema, {
+        serverTimeMs,
+        cursor: messageRef(0n),
+        inFlightMax: 100,
+        bodyBytesMax: 10,
+        ...fields,
+      } as object),
+    })
+    return Object.assign(socket, { hello: hello.case === 'hello' ? hello.value : undefined })
+  }
+}
+
+/** Returns a new store with Ann's account. Bob's profile is cached, so it is not fetched. */
+export async function signedUpStore(): Promise<Store> {
+  const store = await openIndexedDb(crypto.randomUUID())
+  await store.write(async (tx) => {
+    setMetadata(tx, 'account', account)
+    tx.put('profiles', { id: BOB, name: 'Bob', fetchedAtMs: Date.now(), isSubscribed: true })
+  })
+  return store
+}
+
+/** Waits for an event after which `isDone` returns true. */
+export async function until(roost: Roost, isDone: () => unknown): Promise<void> {
+  const changes = new AsyncQueue<unknown>()
+  const unsubscribe = roost.subscribe((change) => changes.push(change))
+  while (!(await isDone())) await changes.next()
+  unsubscribe()
+}

@@ -1,0 +1,440 @@
+/**
+ * Restores from a backup, as seen by the sender, the recipient and another device of the sender.
+ */
+
+import assert from 'node:assert/strict'
+import { test as nodeTest, type TestContext } from 'node:test'
+import { create, fromBinary, type MessageInitShape, toBinary } from '@bufbuild/protobuf'
+import type { Roost } from '../src/client.js'
+import { getText } from '../src/core/body.js'
+import { getMetadata, type Store, SYSTEM_CHAT } from '../src/core/store.js'
+import {
+  type ClientFrame,
+  Code,
+  type EnvelopeSchema,
+  FileSchema,
+  Kind,
+  type ReceiptSchema,
+  Relation,
+  type Send,
+  Status,
+} from '../src/gen/roost/v1/messaging_pb.js'
+import {
+  account,
+  BOB,
+  MockServer,
+  type MockSocket,
+  messageRef,
+  signedUpStore,
+  until,
+} from './mock_server.js'
+
+const JUMP = 2n ** 47n
+const [BACKUP_MS, WINDOW_MS] = [9_000_000n, 50_000_000n]
+const LOST = [{ first: 1n, last: JUMP }]
+const GROUP = 'group.friends'
+
+const bytes = (text: string) => new TextEncoder().encode(text)
+const describe = ({ body, relatesTo }: Send) =>
+  `${new TextDecoder().decode(body)}${relatesTo ? ` ${Relation[relatesTo.relation]} ${(relatesTo.messageRef?.seq ?? 0n) - JUMP}` : ''}`
+
+/** Ann's device and the server side of its session. */
+class Scenario {
+  socket!: MockSocket
+  roost!: Roost
+  rewindTo?: ReturnType<typeof messageRef>
+  readonly server = new MockServer()
+
+  constructor(readonly store: Store) {}
+
+  /** Closes the session and welcomes the next one, reporting restores with these ids. */
+  async connect(nowMs: bigint, ...numbers: number[]): Promise<void> {
+    if (this.socket) {
+      this.socket.onerror?.()
+      await until(this.roost, () => this.roost.connection.type === 'offline')
+      this.roost.reconnect()
+    }
+    const restores = numbers.map((number) => ({
+      id: BigInt(number),
+      backupMs: BACKUP_MS,
+      restoredMs: BACKUP_MS + 1n,
+    }))
+    this.socket = await this.server.welcome(nowMs, {
+      restores,
+      rewindTo: this.rewindTo,
+      dedupWindowMs: WINDOW_MS,
+      bodyBytesMax: 1_000,
+    })
+  }
+
+  async next(expected: ClientFrame['frame']['case']): Promise<ClientFrame['frame']> {
+    const frame = await this.socket.received.next()
+    assert.equal(frame.case, expected)
+    return frame
+  }
+
+  /** Returns the messages that the device sends after processing all frames so far. */
+  async sends(): Promise<Send[]> {
+    const sends: Send[] = []
+    // Each round lets the device finish the work that the previous round triggered.
+    for (let round = 0; round < 3; round++) {
+      this.socket.emit({ case: 'receipts', value: { receipts: [{ revision: 1n, peer: BOB }] } })
+      for (;;) {
+        const frame = await this.socket.received.next()
+        if (frame.case === 'send') sends.push(frame.value)
+        if (frame.case === 'receiptAck' && frame.value.revision === 1n) break
+      }
+    }
+    return sends
+  }
+
+  respond({ id, to }: Send, seq: bigint, status = Status.ACCEPTED): void {
+    this.socket.emit({ case: 'send', value: { id, to, status, messageRef: messageRef(seq) } })
+  }
+
+  /** Sends a draft and accepts it at `seq`. */
+  async write(draft: Parameters<Roost['send']>[1], seq: bigint): Promise<Send> {
+    await this.roost.send(BOB, draft)
+    const send = (await this.next('send')).value as Send
+    this.respond(send, seq)
+    await this.sends()
+    return send
+  }
+
+  receipt(status: Status, fields: MessageInitShape<typeof ReceiptSchema>): void {
+    this.socket.emit({
+      case: 'receipts',
+      value: { receipts: [{ peer: BOB, incarnation: 1n, status, ...fields } as object] },
+    })
+  }
+
+  /** Delivers an entry from Bob and confirms its acknowledgement. */
+  async push(
+    seq: bigint,
+    id: string,
+    fields: MessageInitShape<typeof EnvelopeSchema> = {},
+  ): Promise<void> {
+    const envelope = {
+      id,
+      from: BOB,
+      device: 1,
+      kind: Kind.TEXT,
+      body: bytes(id),
+      sentAtMs: BACKUP_MS,
+      ...fields,
+    } as object
+    this.socket.emit({ case: 'entries', value: { incarnation: 1n, entries: [{ seq, envelope }] } })
+    while ((await this.socket.received.next()).case !== 'ack');
+    this.socket.emit({ case: 'ack', value: { cursor: messageRef(seq) } })
+  }
+
+  async message(index: number) {
+    return (
+      (await this.roost.getMessages(BOB, 100))[index] ?? assert.fail(`there is no message ${index}`)
+    )
+  }
+
+  async rendered(chat = BOB): Promise<string[]> {
+    return (await this.roost.getMessages(chat, 100)).map(({ content, status }) =>
+      `${getText(content) || content.type} ${status?.type ?? ''}`.trim(),
+    )
+  }
+}
+
+function test(name: string, fn: (scenario: Scenario, test: TestContext) => Promise<void>): void {
+  void nodeTest(name, { timeout: 30_000 }, async (test) => {
+    const scenario = new Scenario(await signedUpStore())
+    scenario.roost = await scenario.server.open(test, scenario.store)
+    await scenario.connect(BACKUP_MS)
+    await fn(scenario, test)
+  })
+}
+
+test('messages accepted since the backup are resent in order until they get a response, and keep their status', async (scenario) => {
+  await scenario.connect(BACKUP_MS - 1_000_000n)
+  await scenario.write('old', 1n)
+  await scenario.connect(BACKUP_MS - 200_000n)
+  const first = [
+    await scenario.write('margin', 2n),
+    await scenario.write('read', 3n),
+    await scenario.write('waits', 4n),
+  ]
+  scenario.receipt(Status.READ, { upToSeq: 3n })
+  await scenario.roost.send(BOB, 'new')
+  first.push(...(await scenario.sends()))
+  let resent: Send[] = []
+  for (let session = 0; session < 2; session++) {
+    await scenario.connect(BACKUP_MS + 10n, 7)
+    scenario.socket.emit({ case: 'receipts', value: { missedUpTo: JUMP } })
+    scenario.receipt(Status.DELIVERED, { upToSeq: JUMP, lost: LOST })
+    resent = await scenario.sends()
+    assert.deepEqual(
+      resent.map((send) => [describe(send), send.id, send.sentAtMs]),
+      first.map((send) => [describe(send), send.id, send.sentAtMs]),
+    )
+  }
+  for (const [index, send] of resent.entries())
+    scenario.respond(send, index === 0 ? 2n : JUMP + BigInt(index))
+  scenario.receipt(Status.DELIVERED, { upToSeq: JUMP + 1n, lost: LOST })
+  scenario.receipt(Status.EXPIRED, { ranges: [{ first: 4n, last: 4n }] })
+  await scenario.sends()
+  assert.deepEqual(await scenario.rendered(), [
+    'old read',
+    'margin read',
+    'read read',
+    'waits accepted',
+    'new accepted',
+  ])
+  await scenario.connect(BACKUP_MS + 20n, 7)
+  assert.deepEqual(await scenario.sends(), [])
+  await scenario.connect(BACKUP_MS + 30n, 7, 9)
+  assert.deepEqual((await scenario.sends()).map(describe), ['margin', 'read', 'waits', 'new'])
+})
+
+test('after a second restore with lower seqs, entries arrive and old watermarks cover no new message', async (scenario) => {
+  const [first, second] = [8n * JUMP, 4n * JUMP]
+  await scenario.push(1n, 'shared')
+  await scenario.connect(BACKUP_MS + 10n, 1)
+  await scenario.push(first, 'first history')
+  await scenario.roost.send(BOB, 'delivered')
+  for (const send of await scenario.sends()) scenario.respond(send, first)
+  scenario.receipt(Status.DELIVERED, { upToSeq: first })
+  await scenario.sends()
+
+  scenario.rewindTo = messageRef(1n)
+  await scenario.connect(BACKUP_MS + 20n, 2)
+  for (const send of await scenario.sends()) scenario.respond(send, second)
+  await scenario.push(second, 'second history')
+  await scenario.roost.send(BOB, 'new')
+  for (const send of await scenario.sends()) scenario.respond(send, second + 1n)
+  await scenario.sends()
+  assert.deepEqual(await scenario.rendered(), [
+    'shared',
+    'first history',
+    'delivered delivered',
+    'second history',
+    'new accepted',
+  ])
+  assert.deepEqual(await scenario.store.read((tx) => getMetadata(tx, 'seqsBeforeJumps')), [
+    1,
+    Number(first),
+    1,
+  ])
+})
+
+test('a resent group message names the last removal before it, and expires if that is undone', async (scenario) => {
+  await scenario.roost.send(GROUP, 'secret')
+  const { id, to } = (await scenario.next('send')).value as Send
+  scenario.socket.emit({
+    case: 'send',
+    value: { id, to, status: Status.ACCEPTED, messageRef: messageRef(9n), lastRemovalSeq: 8n },
+  })
+  await scenario.sends()
+  await scenario.connect(BACKUP_MS + 10n, 1)
+  assert.deepEqual(
+    (await scenario.sends()).map(({ lastRemoval }) => lastRemoval?.seq),
+    [8n],
+  )
+  scenario.socket.emit({
+    case: 'send',
+    value: { id, to, status: Status.REJECTED, error: { code: Code.FORBIDDEN } },
+  })
+  await scenario.sends()
+  assert.deepEqual(await scenario.rendered(GROUP), ['secret expired'])
+})
+
+test('references wait for the new refs, and edited or deleted text is never resent', async (scenario) => {
+  for (const [index, text] of ['misspelt', 'secret', 'removed'].entries())
+    await scenario.write(text, BigInt(index + 1))
+  await scenario.write({ type: 'edit', text: 'edited', target: await scenario.message(0) }, 4n)
+  await scenario.write({ type: 'edit', text: 'top secret', target: await scenario.message(1) }, 5n)
+  await scenario.write({ type: 'deletion', target: await scenario.message(1) }, 6n)
+  await scenario.write({ type: 'reaction', emoji: '👍', target: await scenario.message(0) }, 7n)
+  await scenario.roost.deleteLocally(await scenario.message(2))
+  await scenario.roost.send(BOB, { type: 'text', text: 'new', replyTo: await scenario.message(0) })
+  await scenario.connect(BACKUP_MS + 10n, 1)
+  const messages = await scenario.sends()
+  assert.deepEqual(messages.map(describe), ['edited', ''])
+  for (const [index, send] of messages.entries()) scenario.respond(send, JUMP + BigInt(index + 1))
+  assert.deepEqual((await scenario.sends()).map(describe), [
+    'edited EDIT 1',
+    ' DELETION 2',
+    '👍 REACTION 1',
+    'new REPLY 1',
+  ])
+})
+
+test('a message that the restored server rejects expires, unless it was delivered or is in the backup', async (scenario) => {
+  for (const [index, text] of ['delivered', 'kept', 'too old', 'no room'].entries())
+    await scenario.write(text, BigInt(index + 1))
+  scenario.receipt(Status.DELIVERED, { upToSeq: 1n })
+  await scenario.connect(BACKUP_MS + 10n, 1)
+  for (const [index, { id, to }] of (await scenario.sends()).entries()) {
+    scenario.socket.emit({
+      case: 'send',
+      value: {
+        id,
+        to,
+        status: Status.REJECTED,
+        error: { code: index % 3 ? Code.ID_TOO_OLD : Code.QUEUE_FULL },
+      },
+    })
+  }
+  for (const send of await scenario.sends())
+    scenario.respond(
+      send,
+      send.statusOf?.seq ?? 0n,
+      send.statusOf?.seq === 2n ? Status.ACCEPTED : Status.EXPIRED,
+    )
+  await scenario.sends()
+  assert.deepEqual(await scenario.rendered(), [
+    'delivered delivered',
+    'kept accepted',
+    'too old expired',
+    'no room expired',
+  ])
+})
+
+test('nothing is resent or retained after the dedup window', async (scenario) => {
+  await scenario.write('sent', 1n)
+  await scenario.push(1n, 'received')
+  await scenario.connect(BACKUP_MS + 2n * WINDOW_MS, 1)
+  assert.deepEqual(await scenario.sends(), [])
+  assert.deepEqual(
+    await scenario.store.read(async (tx) => [await tx.scan('accepted'), await tx.scan('dedup')]),
+    [[], []],
+  )
+})
+
+for (const [outcome, file] of [
+  ['succeeds', 'file2'],
+  ['fails', 'file1'],
+]) {
+  test(`a file is uploaded again, and later messages wait until that ${outcome}`, async (scenario, test) => {
+    let uploads = 0
+    let finish = () => {}
+    const finished = new Promise<void>((resolve) => (finish = resolve))
+    test.mock.method(globalThis, 'fetch', async (_: string, { method }: RequestInit) => {
+      if (method === 'POST' && ++uploads === 2) await finished
+      if (uploads === 2 && outcome === 'fails')
+        return Response.json({ code: 'QUEUE_FULL' }, { status: 400 })
+      return new Response(null, {
+        headers: { location: `/media/ann/file${uploads}`, 'upload-offset': '4' },
+      })
+    })
+    const first = await scenario.write(
+      { type: 'file', name: 'lake', content: new Blob(['lake']) },
+      1n,
+    )
+    await scenario.write('behind', 2n)
+    await scenario.connect(BACKUP_MS + 10n, 1)
+    assert.deepEqual(await scenario.sends(), [])
+    finish()
+    const [resent, following] = [
+      (await scenario.next('send')).value as Send,
+      (await scenario.next('send')).value as Send,
+    ]
+    assert.deepEqual(
+      [resent.id, resent.sentAtMs, fromBinary(FileSchema, resent.body).id, describe(following)],
+      [first.id, first.sentAtMs, file, 'behind'],
+    )
+    assert.deepEqual(await scenario.rendered(), ['lake accepted', 'behind accepted'])
+  })
+}
+
+test('a redelivered message is shown once, and both of its refs resolve', async (scenario) => {
+  for (const [index, id] of ['one', 'deleted', 'removed'].entries())
+    await scenario.push(BigInt(index + 1), id)
+  await scenario.push(4n, 'deletion', {
+    relatesTo: { relation: Relation.DELETION, author: BOB, messageRef: messageRef(2n) },
+  })
+  await scenario.roost.deleteLocally(await scenario.message(2))
+  await scenario.connect(BACKUP_MS + 10n, 1)
+  for (const [index, id] of ['one', 'deleted', 'removed', 'lost'].entries())
+    await scenario.push(JUMP + BigInt(index + 1), id)
+  await scenario.push(JUMP + 5n, 'edited', {
+    relatesTo: { relation: Relation.EDIT, author: BOB, messageRef: messageRef(JUMP + 1n) },
+  })
+  await scenario.push(JUMP + 6n, '👍', {
+    relatesTo: { relation: Relation.REACTION, author: BOB, messageRef: messageRef(1n) },
+  })
+  await scenario.push(JUMP + 7n, 'one', { device: 2 })
+  await scenario.push(JUMP + 8n, 'one', { sentAtMs: BACKUP_MS + WINDOW_MS })
+  assert.deepEqual(await scenario.rendered(), ['edited', 'deleted', 'lost', 'one', 'one'])
+  const { reactions, messageRef: current } = await scenario.message(0)
+  assert.deepEqual(
+    [reactions, current?.seq, (await scenario.roost.getChat(BOB)).unread],
+    [{ [BOB]: '👍' }, Number(JUMP + 1n), 6],
+  )
+})
+
+test('the read mark is resent for both the old and the new ref', async (scenario) => {
+  const marked = async () => {
+    const { value } = await scenario.next('read')
+    assert.ok(value && 'upTo' in value)
+    scenario.socket.emit({ case: 'read', value: { from: GROUP, upTo: value.upTo } })
+    await scenario.sends()
+    return [value.upTo?.seq, value.messageRef?.seq]
+  }
+  await scenario.push(1n, 'one', { group: GROUP, messageRef: messageRef(5n) })
+  await scenario.roost.updateChat(GROUP, { isMessageRequest: false })
+  await scenario.roost.markRead(GROUP)
+  assert.deepEqual(await marked(), [1n, 5n])
+  await scenario.connect(BACKUP_MS + 10n, 1)
+  await scenario.sends()
+  scenario.socket.emit({ case: 'ack', value: { cursor: messageRef(1n) } })
+  assert.deepEqual(await marked(), [1n, 5n])
+  await scenario.push(JUMP + 1n, 'one', { group: GROUP, messageRef: messageRef(JUMP + 5n) })
+  assert.deepEqual(await marked(), [JUMP + 1n, JUMP + 5n])
+  assert.deepEqual(await scenario.rendered(GROUP), ['one'])
+})
+
+test('a redelivered copy gets the status of its new ref', async (scenario) => {
+  const copy = (seq: bigint) => ({
+    from: account.user,
+    device: 2,
+    to: BOB,
+    messageRef: messageRef(seq),
+  })
+  await scenario.push(1n, 'one', copy(1n))
+  await scenario.push(2n, 'two', copy(2n))
+  await scenario.push(JUMP + 1n, 'one', copy(JUMP + 1n))
+  scenario.receipt(Status.DELIVERED, { upToSeq: JUMP + 1n, lost: LOST })
+  await scenario.push(JUMP + 2n, 'two', copy(JUMP + 2n))
+  assert.deepEqual(await scenario.rendered(), ['one delivered', 'two accepted'])
+})
+
+test('an image whose file was lost is downloaded when its message is redelivered', async (scenario, test) => {
+  test.mock.method(globalThis, 'fetch', async (url: string) =>
+    url.includes('/new')
+      ? new Response('lake')
+      : Response.json({ code: 'NOT_FOUND' }, { status: 404 }),
+  )
+  const image = (id: string) => ({
+    kind: Kind.FILE,
+    body: toBinary(FileSchema, create(FileSchema, { id, type: 'image/png', size: 4n })),
+  })
+  const file = async () => {
+    const { content } = await scenario.message(0)
+    return content.type === 'file' ? content.file : undefined
+  }
+  await scenario.push(1n, 'lake', image('old'))
+  await until(scenario.roost, async () => (await file())?.isExpired)
+  await scenario.push(JUMP + 1n, 'lake', image('new'))
+  await until(scenario.roost, async () => (await file())?.isDownloaded)
+  assert.deepEqual([await scenario.rendered(), (await file())?.isExpired], [['file'], undefined])
+})
+
+test('a seq jump is reported as a rollback and hides no other gap', async (scenario) => {
+  scenario.socket.emit({
+    case: 'entries',
+    value: { incarnation: 1n, skipped: [...LOST, { first: JUMP + 1n, last: JUMP + 2n }] },
+  })
+  await scenario.sends()
+  assert.deepEqual(
+    (await scenario.roost.getMessages(SYSTEM_CHAT, 9)).map(
+      ({ content }) => content.type === 'gap' && content.isRollback,
+    ),
+    [true, false],
+  )
+})

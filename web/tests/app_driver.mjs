@@ -1,0 +1,336 @@
+// biome-ignore-all lint/performance/useDomNodeTextContent: only visible text should match
+
+// Drives the web app in browser tests. Elements are located by their visible text, as a user would
+// find them.
+//
+// The caller of a script writes "PHONE PIN" to stdin for each SMS.
+
+import assert from 'node:assert/strict'
+import { createRequire } from 'node:module'
+import path from 'node:path'
+import { createInterface } from 'node:readline'
+import axe from 'axe-core'
+
+// Puppeteer may be installed in a different directory.
+const require = createRequire(
+  path.join(process.env.ROOST_MODULES ?? import.meta.dirname, 'package.json'),
+)
+const puppeteer = require('puppeteer-core')
+
+const TIMEOUT_MS = 30_000
+
+/** Viewports: a desktop with a mouse, and a small phone. */
+export const DESKTOP = { width: 1280, height: 800 }
+export const PHONE = { width: 360, height: 740, hasTouch: true, isMobile: true }
+
+const browser = await puppeteer.launch({
+  executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium',
+  args: [
+    // Chromium's sandbox does not run as root.
+    ...(process.getuid() === 0 ? ['--no-sandbox'] : []),
+    // Headless Chromium otherwise reports that there is no mouse.
+    '--blink-settings=primaryHoverType=2,availableHoverTypes=2,primaryPointerType=4,availablePointerTypes=4',
+    '--lang=en',
+    '--disable-gpu',
+    '--disable-quic',
+    '--no-first-run',
+    '--disable-background-networking',
+    '--disable-component-update',
+    '--disable-sync',
+  ],
+})
+
+const stdinLines = createInterface({ input: process.stdin })[Symbol.asyncIterator]()
+
+/**
+ * Returns the rest of the next stdin line that starts with `prefix`. The test's caller writes these
+ * lines.
+ */
+export async function readResponse(prefix) {
+  for (;;) {
+    const { value, done } = await stdinLines.next()
+    if (done) throw new Error(`stdin closed before "${prefix}"`)
+    if (value.startsWith(prefix)) return value.slice(prefix.length).trim()
+  }
+}
+
+const users = []
+const uncaught = []
+
+/** Runs a test and exits. On failure, takes a screenshot of each user's page. */
+export async function runTest(test) {
+  try {
+    await test()
+    assert.deepEqual(uncaught, [])
+  } catch (error) {
+    console.error(error)
+    process.exitCode = 1
+    for (const [index, user] of users.entries())
+      if (!user.page.isClosed()) await user.screenshot(`failed-${index}-${user.name}`)
+  }
+  await browser.close()
+  process.exit()
+}
+
+/**
+ * Signs up Ann on a desktop and Bob on a phone. The script's first three arguments are a node URL
+ * and their phone numbers.
+ */
+export async function signUpAnnAndBob() {
+  const [, , url, annsPhone, bobsPhone] = process.argv
+  const ann = await TestUser.launch('Ann', annsPhone, url)
+  const bob = await TestUser.launch('Bob', bobsPhone, url, PHONE)
+  await ann.signUp()
+  await bob.signUp()
+  await bob.setName('Bob')
+  return [ann, bob]
+}
+
+/** A user with one browser tab. */
+export class TestUser {
+  constructor(name, phone, page) {
+    Object.assign(this, { name, phone, page })
+    page.setDefaultTimeout(TIMEOUT_MS)
+    page.on('pageerror', (error) => uncaught.push(`${name}: ${error.stack ?? error}`))
+    page.on(
+      'console',
+      (message) => message.type() === 'error' && console.error(`${name}: ${message.text()}`),
+    )
+    users.push(this)
+  }
+
+  /** Opens the app in a new browser context, or in a new tab of `context`. */
+  static async launch(name, phone, url, viewport = DESKTOP, context = undefined) {
+    const page = await (context ?? (await browser.createBrowserContext())).newPage()
+    const user = new TestUser(name, phone, page)
+    await page.setViewport(viewport)
+    await user.setColorScheme('light')
+    await page.goto(url)
+    await page.waitForSelector('h1')
+    return user
+  }
+
+  /** Opens the current URL in another tab. */
+  openTab() {
+    return TestUser.launch(
+      this.name,
+      this.phone,
+      this.page.url(),
+      DESKTOP,
+      this.page.browserContext(),
+    )
+  }
+
+  /** Clicks the button, link or row with this accessible name. */
+  async press(label) {
+    await this.page.locator(`::-p-aria([name="${label}"])`).click()
+  }
+
+  async fill(label, text) {
+    const field = this.page.locator(`::-p-aria([name="${label}"])`)
+    await field.click()
+    await this.page.keyboard.sendCharacter(text)
+  }
+
+  /**
+   * Waits until `check` returns true in the page. Polls on a timer, because hidden tabs get no
+   * animation frames.
+   */
+  async until(check, ...values) {
+    await this.page.waitForFunction(check, { polling: 50 }, ...values).catch((cause) => {
+      throw new Error(
+        `${this.name} timed out waiting for ${check} with ${JSON.stringify(values)}`,
+        { cause },
+      )
+    })
+  }
+
+  async waitForText(text) {
+    await this.until((text) => document.body.innerText.includes(text), text)
+  }
+
+  async signUp() {
+    await this.press('No, this is my first device Sign up with your phone number.')
+    await this.fill('Phone number', this.phone)
+    await this.press('Send PIN')
+    await this.waitForText('Enter the PIN')
+    await this.fill('PIN', await readResponse(`${this.phone} `))
+    await this.press('Continue')
+    await this.waitForText('No chats yet')
+  }
+
+  /** Returns a 12-character code for linking another device. */
+  async linkCode() {
+    for (const label of ['Settings and account', 'Devices', 'Link a device'])
+      await this.press(label)
+    const shown = await this.page.waitForSelector('.card .code:not(:empty)')
+    const code = await shown.evaluate((element) => element.textContent)
+    for (const title of ['Devices', 'Settings and account']) {
+      await this.press('Back')
+      await this.page.waitForSelector(`.panel-body[aria-label="${title}"]`)
+    }
+    await this.press('Back')
+    return code
+  }
+
+  async setName(name) {
+    await this.press('Settings and account')
+    await this.fill('Your name', name)
+    await this.press('Save')
+    await this.page.waitForSelector('.profile .avatar:not(:has(.icon))')
+    await this.press('Back')
+  }
+
+  /** Starts a chat with a phone number. */
+  async startChat(phone) {
+    await this.page.locator('button[aria-label="New chat"]').click()
+    await this.fill('Name or phone number', phone)
+    await this.page.locator('.rows .row .avatar').click()
+  }
+
+  /** Opens the chat whose row shows this text. */
+  async openChat(text) {
+    await this.page.locator(`.chat-list .chat-item ::-p-text(${JSON.stringify(text)})`).click()
+    await this.page.waitForSelector('.timeline', { visible: true })
+  }
+
+  /** Opens and accepts the message request that contains this text. */
+  async accept(text) {
+    await this.openChat(text)
+    await this.press('Accept')
+  }
+
+  /** Sends a text and waits until it appears in the chat. */
+  async sendText(text) {
+    await this.page.locator('textarea').click()
+    await this.page.keyboard.sendCharacter(text)
+    await (this.page.viewport().hasTouch ? this.press('Send') : this.page.keyboard.press('Enter'))
+    await this.until(
+      (text) =>
+        [...document.querySelectorAll('.outgoing .bubble')].some((bubble) =>
+          bubble.innerText.includes(text),
+        ),
+      text,
+    )
+  }
+
+  /** Opens the menu of the message with this text, by long press or mouse, and selects `item`. */
+  async selectFromMenu(text, item) {
+    const message = `::-p-xpath(//li[div/p/text()[contains(., "${text}")]])`
+    if (this.page.viewport().hasTouch) {
+      const finger = await (await this.page.locator(`${message} .bubble`).waitHandle()).touchStart()
+      await this.page.waitForSelector('dialog[open]')
+      await finger.end()
+    } else {
+      // The button appears on hover.
+      await this.page.locator(`${message} [aria-label="More"]`).click()
+    }
+    if (item) await this.page.locator(`dialog ::-p-aria([name="${item}"])`).click()
+  }
+
+  /** Sends a file with a caption and waits until both appear in the chat. */
+  async attach(file, caption) {
+    const [chooser] = await Promise.all([
+      this.page.waitForFileChooser(),
+      this.press('Attach photos or files'),
+    ])
+    await chooser.accept([file])
+    await this.sendText(caption)
+  }
+
+  /**
+   * Waits until the open chat shows `count` images, then returns the width, height and base64
+   * content of each stored image.
+   */
+  async storedImages(count) {
+    const areShown = (count) => {
+      const shown = [...document.querySelectorAll('.image-frame img:not(.blurred)')]
+      return shown.length === count && shown.every((image) => image.naturalWidth > 0)
+    }
+    await this.until(areShown, count)
+    return this.page.evaluate(async () => {
+      const database = await new Promise(
+        (resolve) => (indexedDB.open('roost').onsuccess = ({ target }) => resolve(target.result)),
+      )
+      const files = database.transaction('files').objectStore('files').getAll()
+      await new Promise((resolve) => (files.onsuccess = resolve))
+      database.close()
+      return Promise.all(
+        files.result.map(async ({ bytes }) => {
+          const { width, height } = await createImageBitmap(new Blob([bytes]))
+          return {
+            width,
+            height,
+            bytes: btoa(bytes.reduce((text, byte) => text + String.fromCharCode(byte), '')),
+          }
+        }),
+      )
+    })
+  }
+
+  /** Waits until the last message with this text has the status "Sent", "Delivered" or "Read". */
+  async waitForStatus(text, status) {
+    const has = (text, status) => {
+      const bubbles = [...document.querySelectorAll('.outgoing .bubble')].filter((bubble) =>
+        bubble.innerText.includes(text),
+      )
+      return bubbles.at(-1)?.querySelector('.tick')?.getAttribute('aria-label') === status
+    }
+    await this.until(has, text, status)
+  }
+
+  /** Waits for the last text, then asserts that the open chat has exactly these texts, in order. */
+  async expectTranscript(texts) {
+    await this.until(
+      (text) =>
+        [...document.querySelectorAll('.bubble > p')].some(
+          (element) => element.firstChild.textContent === text,
+        ),
+      texts.at(-1),
+    )
+    assert.deepEqual(
+      await this.page.$$eval('.bubble > p', (all) =>
+        all.map((element) => element.firstChild.textContent),
+      ),
+      texts,
+    )
+  }
+
+  /** Emulates the light or dark color scheme, with reduced motion. */
+  async setColorScheme(scheme) {
+    const features = { 'prefers-color-scheme': scheme, 'prefers-reduced-motion': 'reduce' }
+    await this.page.emulateMediaFeatures(
+      Object.entries(features).map(([name, value]) => ({ name, value })),
+    )
+  }
+
+  /**
+   * Asserts that axe finds no serious or critical violations. Dark mode is checked only for
+   * contrast.
+   */
+  async checkAccessibility() {
+    if (!(await this.page.evaluate(() => 'axe' in window))) await this.page.evaluate(axe.source)
+    for (const [scheme, options] of [
+      ['dark', { runOnly: ['color-contrast'] }],
+      ['light', {}],
+    ]) {
+      await this.setColorScheme(scheme)
+      const { violations } = await this.page.evaluate(
+        (options) => window.axe.run({ ...options, resultTypes: ['violations'] }),
+        options,
+      )
+      const serious = violations.filter(
+        ({ impact }) => impact === 'serious' || impact === 'critical',
+      )
+      assert.deepEqual(
+        serious.flatMap(({ id, nodes }) => nodes.map(({ html }) => `${scheme}, ${id}: ${html}`)),
+        [],
+      )
+    }
+  }
+
+  async screenshot(file) {
+    const directory = process.env.PICTURES
+    if (directory) await this.page.screenshot({ path: path.join(directory, `${file}.png`) })
+  }
+}
